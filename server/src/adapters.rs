@@ -1,7 +1,10 @@
-//! Serves the protocols of other systems. Each adapter has its own port, and can be left out.
+//! Adapters that expose the registry over third-party protocols: xDS, Eureka and DNS.
 //!
-//! Only `config` and `node` name an adapter. The other parts know its callers by their
-//! [`CallerKind`](crate::callers::kind::CallerKind).
+//! Each adapter is optional and listens on its own port. It translates service views into its
+//! protocol, works out which revision each caller is using, and reports that as an ack.
+//!
+//! Only `config` and `node` refer to specific adapters. The rest of the server sees an adapter's
+//! callers only through their [`CallerKind`](crate::callers::kind::CallerKind).
 
 pub mod dns;
 pub mod eureka;

@@ -1,10 +1,12 @@
-//! Turns the next steps that Trimtab advises into command lines, and into values for the console.
+//! Renders suggested next steps as command lines and console actions.
 
 use trimtab_proto::v1::{Action, ActionKind};
 use trimtab_registry::notice::{NextStep, Notice, Verb};
 
-/// The action for a verb. `target` is its group, instance or namespace. An empty name becomes a
-/// word in capitals, and such an action is only a command line.
+/// Returns the action for `verb`, where `target` is a group, instance or namespace.
+///
+/// An empty name is replaced by a placeholder such as `GROUP`. The console can't run an action that
+/// has a placeholder, so it's returned as a plain command line.
 pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
     let target_or = |placeholder| {
         if target.is_empty() {
@@ -100,7 +102,7 @@ pub(crate) fn action(verb: Verb, service: &str, target: &str) -> Action {
     }
 }
 
-/// An action that exists only as a command line.
+/// Returns an action that is shown as a command line rather than a console button.
 pub(crate) fn command(line: String) -> Action {
     Action {
         kind: ActionKind::Command.into(),
@@ -113,7 +115,7 @@ pub(crate) fn actions(notice: &Notice) -> Vec<Action> {
     notice.next_steps.iter().map(step_action).collect()
 }
 
-/// The text of a notice, and a sentence with the command line of each next step.
+/// Formats a notice, followed by the purpose and command line of each next step.
 pub(crate) fn text(notice: &Notice) -> String {
     let mut text = notice.text.clone();
     for step in &notice.next_steps {
@@ -122,7 +124,7 @@ pub(crate) fn text(notice: &Notice) -> String {
     text
 }
 
-/// The texts of the state machine's warnings, and then the `others`.
+/// Formats the state machine's warnings and appends `others`.
 pub(crate) fn warnings(
     notices: &[Notice],
     others: impl IntoIterator<Item = String>,
@@ -139,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn action_without_its_group_is_no_button() {
+    fn action_without_a_group_is_a_plain_command() {
         let complete = action(Verb::Rollback, "cart", "v2");
         assert_eq!(complete.kind(), ActionKind::Rollback);
         assert_eq!(complete.command, "trimtab rollback cart v2");

@@ -1,4 +1,8 @@
-//! Serves Trimtab's own API, by gRPC and by HTTP.
+//! Trimtab's native gRPC and HTTP APIs.
+//!
+//! Handlers decode a request, call the component that implements it, and encode the response. Every
+//! endpoint must be listed in `methods`, which admission control uses to check the client's role
+//! before the handler runs.
 
 use std::sync::Arc;
 
@@ -16,7 +20,7 @@ pub mod http;
 pub(crate) mod main_port;
 pub(crate) mod methods;
 
-/// The handles of all parts. Only the servers have them all, because a request can reach any part.
+/// Handles to all of the replica's components, since a request may need any of them.
 #[derive(Clone, Debug)]
 pub(crate) struct Components {
     pub(crate) cluster: Arc<Cluster>,

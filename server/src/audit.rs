@@ -1,8 +1,9 @@
-//! The audit file: a JSON line for each change, each request of an operator, and each refusal
-//! because of an identity.
+//! The audit log, which records changes, operator requests and authorization failures as JSON
+//! lines.
 //!
-//! Only one thread uses the file, so neither Raft nor requests wait for the disk. It opens the file
-//! for each write. So the file can be moved or removed at any time.
+//! Entries are queued for a dedicated writer thread, so neither Raft nor request handlers block on
+//! the disk. If the writer falls too far behind, lines are dropped and counted. The file is
+//! reopened for every write, so it can be rotated or deleted at any time.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -34,27 +35,27 @@ mod requests;
 
 pub(crate) use self::requests::ClientRequest;
 
-/// Maximum number of lines that wait for the thread.
+/// Maximum number of lines queued for the writer thread.
 const QUEUE_MAX: usize = 100_000;
 
-/// Maximum size of the lines that wait for a file that cannot be written.
+/// Maximum amount of output to buffer while the file is unwritable.
 const BUFFER_BYTES_MAX: usize = 8 << 20;
 
-/// Size of the lines that are written at once, in bytes. One change can add 2 MB.
+/// Buffer size that triggers a write. A single change can overshoot this by 2 MB.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// How often the thread tries again after a failure, and looks for requests to sum up.
+/// How often the writer retries a failed write and emits aggregated request counts.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The file counts as blocked after this time. The start and the end of a replica wait no longer
-/// for it.
+/// How long file I/O can take before it's reported as blocked. Also limits how long startup and
+/// shutdown wait for the writer.
 const BLOCKED_AFTER: Duration = Duration::from_secs(5);
 
-/// The number of bytes at the end of the file that are searched for the newest change after a
-/// restart. It is large, because refused requests can fill megabytes after that change.
+/// How much of the file's tail to scan for the latest change after a restart. Megabytes of denied
+/// requests may have been logged since that change.
 const TAIL_BYTES: u64 = 16 << 20;
 
-/// The handle of the audit file. Clones write to the same file. The default writes nothing.
+/// A cloneable handle to the audit log. The default handle discards everything.
 #[derive(Clone, Debug, Default)]
 pub struct Audit(Option<Arc<Inner>>);
 
@@ -62,31 +63,31 @@ pub struct Audit(Option<Arc<Inner>>);
 struct Inner {
     queue: Sender<Entry>,
     shared: Arc<Shared>,
-    /// The revision up to which changes were queued. `None`: not known yet.
+    /// The revision up to which changes have been queued, if known.
     queued_revision: Mutex<Option<Revision>>,
 }
 
 #[derive(Debug)]
 struct Shared {
     path: PathBuf,
-    /// Lines that wait for the thread.
+    /// Number of lines queued for the writer thread.
     queued: AtomicUsize,
-    /// Lines that were dropped since the last one that was written.
+    /// Number of lines dropped since the last line was written.
     dropped: AtomicU64,
-    /// Lines that were dropped since the start.
+    /// Number of lines dropped since startup.
     dropped_total: AtomicU64,
-    /// Since when the thread waits for the file.
+    /// When the current file operation started, if one is in progress.
     io_started_at: Mutex<Option<Instant>>,
-    /// Why the file cannot be written.
+    /// The error from the last write, if it failed.
     problem: Mutex<Option<String>>,
 }
 
 #[derive(Debug)]
 enum Entry {
-    /// Names the cluster to which the next changes belong. The thread answers with the newest
-    /// revision of that cluster in the file.
+    /// Sets the cluster ID for subsequent changes. The writer replies with the latest revision
+    /// logged for that cluster.
     Cluster(u64, oneshot::Sender<Option<Revision>>),
-    /// A request to flush. The thread drops the sender when it has tried to write all earlier
+    /// Requests a flush. The writer drops the sender once it has attempted to write all earlier
     /// lines.
     Flush(oneshot::Sender<()>),
     Route(Arc<RouteChange>),
@@ -105,7 +106,7 @@ impl Entry {
         }
     }
 
-    /// The maximum number of lines that the entry adds to the file.
+    /// Returns the maximum number of lines this entry can produce.
     fn lines(&self) -> usize {
         match self {
             Entry::Instances(change) => change.instances.len(),
@@ -116,10 +117,11 @@ impl Entry {
 }
 
 impl Audit {
-    /// Starts the thread. If the file cannot be written, the cluster has an alarm.
+    /// Spawns the writer thread. An unwritable file raises an alarm rather than failing startup.
     ///
     /// # Errors
-    /// The system allows no more threads.
+    ///
+    /// Returns an error if the thread can't be spawned.
     pub(crate) fn start(path: PathBuf, failures: Arc<TaskFailures>) -> io::Result<Audit> {
         let (queue, entries) = channel();
         let shared = Arc::new(Shared {
@@ -150,7 +152,7 @@ impl Audit {
         }))))
     }
 
-    /// Continues after the newest change of this cluster that the file has.
+    /// Resumes logging after the latest change that the file contains for `cluster`.
     pub(crate) async fn continue_cluster(&self, cluster: u64) {
         let Some(inner) = &self.0 else { return };
         let (sender, newest) = oneshot::channel();
@@ -160,17 +162,17 @@ impl Audit {
         }
     }
 
-    /// Waits until the queued lines are written, for a limited time.
+    /// Waits up to [`BLOCKED_AFTER`] for queued lines to be written.
     pub(crate) async fn flush(&self) {
         let Some(inner) = &self.0 else { return };
         let (sender, flushed) = oneshot::channel();
         inner.send(Entry::Flush(sender));
         if timeout(BLOCKED_AFTER, flushed).await.is_err() {
-            tracing::warn!("the audit file is blocked; its last lines are lost");
+            tracing::warn!("timed out flushing the audit log; the most recent lines are lost");
         }
     }
 
-    /// Queues a line for each change among `events` that was not queued before.
+    /// Logs the changes in `events`, skipping any that were already queued.
     pub(crate) fn applied(&self, registry: &Registry, events: &[Event]) {
         self.queue_new_changes(registry, || {
             let changes = events.iter().filter_map(|event| match event {
@@ -183,8 +185,8 @@ impl Audit {
         });
     }
 
-    /// Queues a line for each change in a snapshot that was not queued before. A snapshot has no
-    /// changes of instances.
+    /// Logs the changes in a snapshot, skipping any that were already queued. Snapshots don't
+    /// record instance changes.
     pub(crate) fn restored(&self, registry: &Registry) {
         self.queue_new_changes(registry, || {
             let services = registry.services().flat_map(|service| {
@@ -198,12 +200,12 @@ impl Audit {
         });
     }
 
-    /// Queues those of `changes` that are newer than the last queued revision.
+    /// Queues the `changes` that are newer than the last queued revision.
     fn queue_new_changes(&self, registry: &Registry, changes: impl FnOnce() -> Vec<Entry>) {
         let Some(inner) = &self.0 else { return };
 
-        // If it is not known where the file ends, only changes after this call are written. The
-        // revision never decreases, so a change that is applied again gets no second line.
+        // If the file's last revision is unknown, only log changes made after this call. The queued
+        // revision never decreases, so replayed changes aren't logged twice.
         let applied = registry.applied().revision();
         let mut queued_revision = inner.queued_revision.lock();
         let before = queued_revision.unwrap_or(applied);
@@ -216,14 +218,14 @@ impl Audit {
         }
     }
 
-    /// Writes a request, at most once a minute for each client.
+    /// Logs a request. A client's repeated requests are aggregated into one line per minute.
     pub(crate) fn request(&self, request: impl FnOnce() -> ClientRequest) {
         if let Some(inner) = &self.0 {
             inner.send(Entry::Request(request()));
         }
     }
 
-    /// Why the file cannot be written.
+    /// Returns the reason the file is currently unwritable, if any.
     pub(crate) fn problem(&self) -> Option<String> {
         let shared = &self.0.as_ref()?.shared;
         let waited = shared.io_started_at.lock().map(|since| since.elapsed());
@@ -231,13 +233,13 @@ impl Audit {
             Some(waited) => {
                 let path = shared.path.display();
                 let seconds = waited.as_secs();
-                Some(format!("{path}: it has been blocked for {seconds} s"))
+                Some(format!("{path}: I/O has been blocked for {seconds} s"))
             }
             None => shared.problem.lock().clone(),
         }
     }
 
-    /// The number of lines that were dropped since the start.
+    /// Returns the number of lines dropped since startup.
     pub(crate) fn dropped_lines(&self) -> u64 {
         self.0.as_ref().map_or(0, |inner| {
             inner.shared.dropped_total.load(Ordering::Relaxed)
@@ -249,15 +251,15 @@ impl Inner {
     fn send(&self, entry: Entry) {
         let lines = entry.lines();
         let queued = &self.shared.queued;
-        // A full queue drops lines, so that the sender never waits for the disk. Entries without
-        // lines always pass, because their senders wait for an answer.
+        // Drop lines when the queue is full so that senders never block on the disk. Control
+        // entries are exempt because their senders wait for a reply.
         if lines > 0 && queued.load(Ordering::Relaxed) + lines > QUEUE_MAX {
             self.shared.drop_lines(lines);
             return;
         }
 
         queued.fetch_add(lines, Ordering::Relaxed);
-        // Sending fails only if the thread has ended, which happens when the process ends.
+        // Sending only fails once the writer has stopped, at process exit.
         let _ = self.queue.send(entry);
     }
 }
@@ -269,8 +271,8 @@ impl Shared {
             .fetch_add(count as u64, Ordering::Relaxed);
     }
 
-    /// Runs an operation on the file, and records when it began. So [`Audit::problem`] can report
-    /// an operation that blocks.
+    /// Runs a file operation, recording its start time so that [`Audit::problem`] can detect a
+    /// hang.
     fn with_file<T>(&self, operation: impl FnOnce(&Path) -> T) -> T {
         *self.io_started_at.lock() = Some(Instant::now());
         let result = operation(&self.path);
@@ -279,20 +281,20 @@ impl Shared {
     }
 }
 
-/// The state of the thread.
+/// State owned by the writer thread.
 struct Writer {
     shared: Arc<Shared>,
     cluster: u64,
     requests: RequestAggregator,
     instance_lines: InstanceLineLimiter,
-    /// Lines that are not in the file yet.
+    /// Encoded lines waiting to be written.
     buffer: Vec<u8>,
-    /// When the file could not be written, if the last attempt failed.
+    /// The time of the last write, if it failed.
     failed_at: Option<Instant>,
 }
 
 impl Writer {
-    /// Runs until the replica has stopped.
+    /// Writes entries until every [`Audit`] handle has been dropped.
     fn run(&mut self, entries: &Receiver<Entry>) {
         loop {
             let next = entries.recv_timeout(INTERVAL);
@@ -324,7 +326,7 @@ impl Writer {
             Entry::Cluster(cluster, reply) => {
                 self.cluster = cluster;
                 let newest = self.shared.with_file(|path| newest_revision(path, cluster));
-                // Sending fails if the replica has stopped waiting, and started without the answer.
+                // The receiver is gone if startup timed out waiting for this reply.
                 let _ = reply.send(newest);
             }
             Entry::Flush(done) => {
@@ -358,7 +360,7 @@ impl Writer {
         }
 
         line.dropped = self.shared.dropped.swap(0, Ordering::Relaxed);
-        // Cannot fail: the line has only texts and numbers, and a `Vec` grows.
+        // Serializing strings and numbers into a `Vec` can't fail.
         let _ = serde_json::to_writer(&mut self.buffer, &line);
         self.buffer.push(b'\n');
     }
@@ -379,26 +381,27 @@ impl Writer {
         };
         self.failed_at = problem.as_ref().map(|_| now);
 
-        // Only the first of consecutive failures is logged, because the write is tried each second.
+        // Writes are retried every second, so only log the first failure in a row.
         let mut before = self.shared.problem.lock();
         if let (None, Some(problem)) = (&*before, &problem) {
-            tracing::warn!(problem, "cannot write the audit file; changes continue");
+            tracing::warn!(problem, "failed to write the audit log; changes are still accepted");
         }
         *before = problem;
     }
 }
 
-/// Appends all bytes or none.
+/// Appends `bytes` to the file, undoing any partial write on failure.
 fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.append(true).create(true);
     #[cfg(unix)]
     {
         use std::os::unix::fs::OpenOptionsExt as _;
-        // The file has all identities and addresses. Tools that collect logs often run in the group
-        // of the owner.
+        // The log contains identities and addresses, so it isn't world-readable. Group access is
+        // for log collectors.
         options.mode(0o640);
-        // Otherwise a named pipe without a reader blocks forever, and no alarm says so.
+        // Without `O_NONBLOCK`, opening a named pipe that has no reader would hang instead of
+        // returning an error.
         options.custom_flags(OFlags::NONBLOCK.bits().cast_signed());
     }
 
@@ -408,13 +411,13 @@ fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
     let length = file.metadata()?.len();
     file.write_all(bytes).inspect_err(|_| {
-        // Removes the part that was written, because the next attempt writes all bytes again. This
-        // fails only if the path is no longer a regular file.
+        // Discard the partial write, since the retry rewrites the whole buffer. Truncation only
+        // fails if the path isn't a regular file.
         let _ = file.set_len(length);
     })
 }
 
-/// The revision of the newest change of a cluster at the end of the file.
+/// Scans the file's tail for the latest revision logged for `cluster`.
 fn newest_revision(path: &Path, cluster: u64) -> Option<Revision> {
     #[derive(Deserialize)]
     struct ChangeLine {
@@ -422,7 +425,7 @@ fn newest_revision(path: &Path, cluster: u64) -> Option<Revision> {
         revision: u64,
     }
 
-    // Only a regular file is read, because opening a named pipe would block.
+    // Only read regular files, since opening a named pipe would block.
     let length = fs::metadata(path).ok().filter(Metadata::is_file)?.len();
     let mut file = File::open(path).ok()?;
     file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))

@@ -1,4 +1,16 @@
-//! What a replica sends to callers and learns from them: views, acks, and reports of calls.
+//! Distributes views to callers, and collects their acks and load reports.
+//!
+//! - `views` publishes each applied change and wakes the subscribed streams.
+//! - `connected` tracks this replica's callers and the revisions they've acknowledged.
+//! - `ack_collector` and `cluster_acks` merge acks from all replicas, to tell when a change has
+//!   reached every caller.
+//! - `poller`, `lost_callers` and `wait_after_loss` account for *lost* callers, which were cut off
+//!   from their replica and haven't reconnected yet.
+//! - `reports` aggregates load reports for alarms and canary analysis.
+//!
+//! None of this state is in the Raft log. A disconnected caller keeps routing with its last view,
+//! so a change isn't confirmed until lost callers have reconnected or their time to do so has run
+//! out.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -41,27 +53,27 @@ pub mod wait_after_loss;
 /// Responses, counted by outcome. Clones share the counters.
 pub(crate) type ResponseCounts = Family<[(&'static str, &'static str); 1], Counter>;
 
-/// The state about callers that the tasks and the APIs of a replica share.
+/// Caller state shared by a replica's tasks and APIs.
 #[derive(Debug)]
 pub(crate) struct Callers {
     pub(crate) views: Arc<Views>,
-    /// The callers that are connected to this replica, with their acks.
+    /// This replica's connected callers and their acks.
     pub(crate) connected: Arc<ConnectedCallers>,
-    /// The calls that the connected callers have reported.
+    /// Traffic reported by this replica's callers.
     pub(crate) reports: Arc<Reports>,
     pub(crate) disruptions: Arc<Disruptions>,
-    /// Notices when callers lose their replica.
+    /// Detects when callers lose their replica.
     pub(crate) poller: Arc<Poller>,
     /// Collects acks from all replicas.
     pub(crate) ack_collector: Arc<AckCollector>,
-    /// Wakes the watch streams when the health changes, and at the stop.
+    /// Wakes watch streams on health changes and shutdown.
     pub(crate) server_state: Arc<ServerState>,
     pub(crate) dns_responses: ResponseCounts,
     hosts: HostsCache,
     cluster: Arc<Cluster>,
 }
 
-/// The state that applied log entries update. It must exist before Raft starts.
+/// Stores that are updated as log entries are applied, and so must exist before Raft starts.
 #[derive(Clone, Debug)]
 pub(crate) struct CallerStores {
     pub(crate) views: Arc<Views>,
@@ -82,8 +94,10 @@ impl CallerStores {
 }
 
 impl Callers {
-    /// Creates the state and starts its tasks. `is_restart` says whether the data directory is from
-    /// an earlier run, whose callers may still return.
+    /// Creates the component and spawns its tasks.
+    ///
+    /// Set `is_restart` if the data directory is from a previous run, whose callers may still
+    /// reconnect.
     pub(crate) fn start(
         tasks: &Supervisor,
         cluster: &Arc<Cluster>,
@@ -161,22 +175,21 @@ impl Callers {
         );
     }
 
-    /// The release whose instances run on this host, if no instances of other releases do. The
-    /// result may be a few seconds old.
+    /// Returns the release running on `host`, if there's exactly one. May be a few seconds stale.
     pub(crate) fn release_at(&self, host: IpAddr) -> Option<CallerService> {
         self.hosts
             .get(|| self.cluster.raft.registry())
             .release_at(host)
     }
 
-    /// The release that a caller belongs to, as `SERVICE[/GROUP]`, or an empty text.
+    /// Returns a caller's release as `SERVICE[/GROUP]`, or an empty string if it's unknown.
     pub(crate) fn part_of(&self, caller: &CallerAck) -> String {
         let host = caller.host.parse().ok();
         let release = host.and_then(|host| self.release_at(host));
         release.map_or_else(|| caller.part_of.clone(), |release| release.to_string())
     }
 
-    /// The view that this replica has applied.
+    /// Returns the service's latest view on this replica.
     pub(crate) fn applied_view(&self, service: &ServiceName) -> Result<ServiceView, Status> {
         match self.views.latest(service).present() {
             Some(present) => Ok(present.view.clone()),

@@ -1,4 +1,9 @@
-//! This replica as a member of its cluster: its readiness, the other members, and their version.
+//! Cluster membership, readiness and upgrades.
+//!
+//! `Cluster` bundles the Raft handle and peer connections for the components above it, which use
+//! its readiness checks to decide whether to serve a request. Membership changes are accepted on
+//! any replica and run on the leader. Background tasks send heartbeats to peers, detect diverged
+//! state and stop this replica if it's removed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,44 +31,43 @@ pub(crate) mod save_snapshot;
 pub mod size_quota;
 mod version;
 
-/// How long a registry that was created without data counts as new. Instances of a lost registry
-/// need a few seconds to register again.
+/// How long a newly created, empty registry is considered to be warming up. If it replaces a lost
+/// registry, instances need a few seconds to re-register.
 pub const WARMUP_PERIOD: Duration = Duration::from_secs(10);
 
-/// The state that the other parts of a replica need of the cluster: Raft, the peers, and the
-/// readiness.
+/// Gives other components access to Raft, the peers and this replica's readiness.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    /// The id of this replica.
+    /// This replica's ID.
     pub(crate) id: ReplicaId,
     /// Proposes commands and reads the registry.
     pub(crate) raft: Handle,
     /// Connections to the other replicas.
     pub(crate) peers: Peers,
     pub(crate) disk: DiskUsageMeter,
-    /// Detects other clusters that know this replica.
+    /// Tracks other clusters that consider this replica a member.
     pub(crate) other_clusters: OtherClusters,
     /// The replicas whose outcome hash differs from this one's.
     pub(crate) diverged_peers: Mutex<BTreeSet<ReplicaId>>,
     pub(crate) started: Instant,
-    /// The end of [`WARMUP_PERIOD`], if this process created the registry.
+    /// When [`WARMUP_PERIOD`] ends, if this process created the registry.
     pub(crate) warmup_until: Option<Instant>,
-    /// After a restore: the time from which views are served.
+    /// When to start serving views after a restore.
     pub(crate) settles_at: Option<Instant>,
-    /// Cancelled when the replica stops or was removed. It ends all streams.
+    /// Canceled on shutdown or removal from the cluster, which ends all streams.
     pub(crate) stop: CancellationToken,
     quota: Quota,
-    /// One permit for each snapshot that is being sent.
+    /// Limits concurrent snapshot downloads.
     saves: Arc<Semaphore>,
 }
 
-/// How this process has started.
+/// Describes how this process started.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Startup {
     pub(crate) at: Instant,
-    /// Whether this process has created the cluster.
+    /// Whether this process created the cluster.
     pub(crate) is_new_cluster: bool,
-    /// After a restore: the time that instances get to register again.
+    /// How long to let instances re-register after a restore.
     pub(crate) settle_time: Option<Duration>,
 }
 
@@ -79,8 +83,8 @@ impl Cluster {
         if let Some(settle) = startup.settle_time {
             info!(
                 ?settle,
-                "restored from a snapshot; callers get no answers until instances have registered \
-                 again"
+                "restored from a snapshot; waiting for instances to re-register before serving \
+                 callers"
             );
         }
 
@@ -108,8 +112,8 @@ impl Cluster {
         cluster
     }
 
-    /// Ends the streams of callers and instances when this replica was removed, so that they move
-    /// to other replicas. The replica itself may have to run a little longer (`raft::removal`).
+    /// Ends caller and instance streams once this replica is removed, so that they fail over. The
+    /// replica itself may need to keep running a little longer (see `raft::removal`).
     async fn stop_when_removed(self: Arc<Self>) {
         let mut status = self.raft.status();
         if status.wait_for(|status| status.removed).await.is_ok() {

@@ -1,5 +1,8 @@
-//! Settings of a replica, checked once. Flags take precedence, then environment variables, the
-//! file, and defaults.
+//! Replica configuration.
+//!
+//! [`ServeArgs::resolve`] merges all settings and validates them once, producing a [`Config`]. In
+//! order of precedence, settings come from flags, environment variables, the configuration file and
+//! defaults.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -40,65 +43,67 @@ pub const DEFAULT_LISTEN: &str = "127.0.0.1:7070";
 pub const REPLICAS_MAX: usize = VOTERS_MAX;
 
 const DEFAULT_SNAPSHOT_COUNT: u64 = 10_000;
-/// Valid values of `--memory-limit`. A larger number is probably in bytes.
+/// Valid range for `--memory-limit`. Anything larger was probably given in bytes.
 const MEMORY_MIB: RangeInclusive<usize> = 64..=1 << 20;
-/// Maximum value of `--election-timeout`. A leader that is cut off can confirm keepalives for this
-/// time after its successor was elected. So a timeout near the TTL of a lease lets it expire.
+/// Maximum `--election-timeout`. A partitioned leader can keep acknowledging keepalives for this
+/// long after its successor is elected, so a timeout close to the lease TTL would let leases
+/// expire.
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(10);
-/// Maximum delay of removals. A network failure is repaired well within it, and dead instances
-/// should not stay longer.
+/// Maximum `--mass-expiry-hold`. Network failures are normally fixed well within this time, and
+/// dead instances shouldn't linger any longer.
 const MASS_EXPIRY_HOLD_MAX: Duration = Duration::from_secs(3_600);
 
-const NEEDS_TLS: &str = "other machines can reach this address. Make certificates with `trimtab cert cluster HOST...`, \
-    then add --tls. If you trust all machines on the network, add --insecure instead";
+const NEEDS_TLS: &str = "TLS is required on an address that other machines can reach. Generate certificates with \
+     `trimtab cert cluster HOST...` and pass --tls, or pass --insecure if you trust the whole \
+     network";
 
 /// The cluster to create or join when the data directory is empty.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum InitialCluster {
-    /// Create a cluster with these members, this replica included.
+    /// Create a cluster with these members, including this replica.
     New(BTreeMap<ReplicaId, String>),
-    /// Join the cluster at these addresses, after it has added this replica.
+    /// Join the cluster at these addresses once it has added this replica.
     Join(Vec<String>),
 }
 
-/// Valid settings of a replica.
+/// A replica's validated configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub id: ReplicaId,
     pub listen: SocketAddr,
     pub listeners: Listeners,
     pub eureka: EurekaSettings,
-    /// Further names that the HTTP port accepts in the header `Host`.
+    /// Additional `Host` header values that the HTTP port accepts.
     pub http_hosts: Vec<String>,
-    /// What the console shows beside the data.
+    /// The cluster name and links shown in the console.
     pub console: ConsoleSettings,
-    /// Founders of the cluster and their addresses, this replica included. After the cluster was
-    /// created, the log defines the members, and this map only gives their current addresses.
+    /// The initial members and their addresses, including this replica. Once the cluster exists,
+    /// membership comes from the log and this map only supplies current addresses.
     pub members: BTreeMap<ReplicaId, String>,
-    /// Replicas of the cluster to join. Empty: create a cluster.
+    /// Addresses of an existing cluster to join. If empty, a new cluster is created.
     pub join: Vec<String>,
     /// The directory that holds the log and snapshots.
     pub data_dir: PathBuf,
-    /// Entries applied between two snapshots.
+    /// Number of entries to apply between snapshots.
     pub snapshot_count: u64,
-    /// The memory limit in bytes. `None` means the limit of the container or machine.
+    /// Memory limit in bytes. Defaults to the container's limit or the machine's memory.
     pub memory_limit: Option<usize>,
     pub leases: LeaseSettings,
-    /// `None`: connections have no TLS, and every client may do everything.
+    /// TLS settings. If unset, connections are plaintext and all clients have every permission.
     pub tls: Option<Arc<TlsSettings>>,
-    /// The audit file.
+    /// Path to the audit log.
     pub audit_log: Option<PathBuf>,
     pub webhook: WebhookSettings,
     pub prometheus: PrometheusSettings,
-    /// Counts the log lines that the process has dropped, for the metrics.
+    /// Number of log lines that the process has dropped, exported as a metric.
     pub dropped_log_lines: Arc<AtomicU64>,
-    /// How long the leader may be silent. An election starts after one to two times this duration.
+    /// Base election timeout. Followers start an election after not hearing from the leader for one
+    /// to two times this long.
     pub election_timeout: Duration,
 }
 
 impl ServeArgs {
-    /// Merges flags and environment variables with the file named by `--config`, and checks the
-    /// result.
+    /// Merges flags and environment variables with the `--config` file and validates the result.
     pub fn resolve(self) -> Result<Config, ConfigError> {
         match &self.config {
             Some(path) => {
@@ -116,7 +121,7 @@ impl ServeArgs {
 
         let id = ReplicaId(self.id.unwrap_or(1));
         if id == ReplicaId::NONE {
-            return Err(invalid("--id", "0", "replicas are numbered from 1"));
+            return Err(invalid("--id", "0", "replica IDs start at 1"));
         }
 
         let peers = parse_peers(self.peers.as_deref().unwrap_or_default())?;
@@ -130,8 +135,8 @@ impl ServeArgs {
                 return Err(invalid(
                     "--listen",
                     listen.to_string(),
-                    "others cannot connect to this address; set --advertise to one that they can \
-                     reach",
+                    "clients cannot connect to a wildcard address; set --advertise to a \
+                     reachable one",
                 ));
             }
             None => listen.to_string(),
@@ -144,13 +149,13 @@ impl ServeArgs {
             return Err(invalid(
                 "--peers",
                 format!("{} replicas", members.len()),
-                format!("at most {REPLICAS_MAX}"),
+                format!("at most {REPLICAS_MAX} are supported"),
             ));
         }
 
         let snapshot_count = self.snapshot_count.unwrap_or(DEFAULT_SNAPSHOT_COUNT);
         if snapshot_count == 0 {
-            return Err(invalid("--snapshot-count", "0", "at least 1 entry"));
+            return Err(invalid("--snapshot-count", "0", "must be at least 1"));
         }
         let memory_limit = memory_limit_bytes(self.memory_limit)?;
 
@@ -203,21 +208,21 @@ impl ServeArgs {
         })
     }
 
-    /// The address of the main port: `--listen`, or else the advertised address, or else the
-    /// default.
+    /// Returns the main listen address: `--listen`, the advertised address or the default, in that
+    /// order.
     fn listen_address(&self, advertise: Option<&str>) -> Result<SocketAddr, ConfigError> {
         match (self.listen, advertise) {
             (Some(listen), _) => Ok(listen),
             (None, Some(address)) => address.parse().map_err(|_| {
-                let rule = "not an IP address with a port; set --listen too";
+                let rule = "must be IP:PORT unless --listen is also set";
                 invalid("--advertise", address, rule)
             }),
             (None, None) => Ok(SocketAddr::from(([127, 0, 0, 1], 7070))),
         }
     }
 
-    /// Checks that the listen addresses differ, and that only `--insecure` opens them to other
-    /// hosts.
+    /// Checks that the listen addresses are distinct, and that non-loopback addresses are only used
+    /// with TLS or `--insecure`.
     fn check_listeners(&self, listen: SocketAddr) -> Result<Listeners, ConfigError> {
         let addresses = [
             ("--listen", Some(listen)),
@@ -231,23 +236,25 @@ impl ServeArgs {
         for (setting, address) in addresses {
             let Some(address) = address else { continue };
 
-            // DNS has no TLS. It can only read, so `--allow-anonymous` is enough to open it.
+            // DNS doesn't support TLS, but it's read-only, so `--allow-anonymous` is enough to
+            // expose it.
             let is_protected = self.tls.is_some() && (setting != "--dns" || self.allow_anonymous);
             if !address.ip().is_loopback() && !self.insecure && !is_protected {
                 return Err(match setting {
                     "--dns" if self.tls.is_some() => invalid(
                         setting,
                         address.to_string(),
-                        "other machines can reach this address, and DNS has no TLS; to let all of them read, add --allow-anonymous",
+                        "other machines can reach this address, and DNS doesn't support TLS; \
+                         pass --allow-anonymous to allow unauthenticated reads",
                     ),
                     _ => invalid(setting, address.to_string(), NEEDS_TLS),
                 });
             }
 
-            // With port 0 the system chooses a free port for each listener, so those never collide.
+            // Port 0 never collides, because the OS assigns each listener a free port.
             let is_same = |(_, other): &&(_, SocketAddr)| *other == address && address.port() != 0;
             if let Some((other, _)) = taken.iter().find(is_same) {
-                let rule = format!("{other} has this address already; use another port");
+                let rule = format!("already used by {other}; choose another port");
                 return Err(invalid(setting, address.to_string(), rule));
             }
             taken.push((setting, address));
@@ -268,7 +275,8 @@ impl ServeArgs {
         };
         if self.insecure {
             let rule =
-                "with --tls it has no effect; to accept both for a while, use --allow-plaintext";
+                "has no effect with --tls; to accept plaintext during a migration, use \
+                 --allow-plaintext";
             return Err(invalid("--insecure", "true", rule));
         }
 
@@ -295,15 +303,16 @@ impl ServeArgs {
         let local_identity = credentials.current().identity().clone();
         if !matches!(roles.role(&local_identity), Some(Role::Replica(_))) {
             let rule = format!(
-                "its certificate belongs to {local_identity}, which is no replica. TRIMTAB_TLS also \
-                 sets this flag. To make the files of a replica: trimtab cert issue replica/{} \
-                 --host HOST --out DIR",
+                "the certificate belongs to {local_identity}, which is not a replica \
+                 (TRIMTAB_TLS also sets this flag). To issue a replica certificate: trimtab cert \
+                 issue replica/{} --host HOST --out DIR",
                 self.id.unwrap_or(1)
             );
             return Err(invalid("--tls", directory.display().to_string(), rule));
         }
         if revoked.contains(&local_identity) {
-            let rule = "it is the identity of this replica, so clients would refuse it; use an --id and a certificate that were never used";
+            let rule = "this is the replica's own identity, so clients would reject it; use a new --id \
+                 and certificate";
             return Err(invalid("--revoked", local_identity.to_string(), rule));
         }
 
@@ -322,7 +331,7 @@ impl ServeArgs {
         }))
     }
 
-    /// Refuses the settings that have no effect without `--tls`.
+    /// Rejects settings that have no effect without `--tls`.
     fn reject_tls_options(&self) -> Result<(), ConfigError> {
         let needs_tls = [
             ("--role-mapping", self.role_mapping.is_some()),
@@ -333,12 +342,12 @@ impl ServeArgs {
             ("--allow-plaintext", self.allow_plaintext),
         ];
         match needs_tls.into_iter().find(|(_, is_set)| *is_set) {
-            Some((setting, _)) => Err(invalid(setting, "set", "it needs --tls")),
+            Some((setting, _)) => Err(ConfigError::RequiresTls { setting }),
             None => Ok(()),
         }
     }
 
-    /// Loads the certificate of this replica. The error names the command that makes the files.
+    /// Loads this replica's credentials. On failure, the error suggests a command to generate them.
     fn load_credentials(
         &self,
         directory: &Path,
@@ -361,7 +370,7 @@ impl ServeArgs {
             } else {
                 "cert cluster HOST...".to_owned()
             };
-            let rule = format!("{error}. To make the files: trimtab {command}");
+            let rule = format!("{error}. To generate the files: trimtab {command}");
             invalid("--tls", path, rule)
         })
     }
@@ -372,7 +381,7 @@ impl ServeArgs {
         };
         let timeout = parse_duration("--election-timeout", text, ELECTION_TIMEOUT_MAX)?;
         if timeout < DEFAULT_ELECTION_TIMEOUT {
-            let rule = format!("at least {DEFAULT_ELECTION_TIMEOUT:?}");
+            let rule = format!("must be at least {DEFAULT_ELECTION_TIMEOUT:?}");
             return Err(invalid("--election-timeout", text.clone(), rule));
         }
         Ok(timeout)
@@ -395,17 +404,17 @@ impl ServeArgs {
 
         if !(1..=99).contains(&settings.mass_expiry_percent) {
             let percent = settings.mass_expiry_percent.to_string();
-            let rule = "must be 1 to 99; to delay no removal, use --mass-expiry-hold 0s";
+            let rule = "must be 1 to 99; to disable mass-expiry protection, use --mass-expiry-hold 0s";
             return Err(invalid("--mass-expiry-percent", percent, rule));
         }
         if settings.mass_expiry_min == 0 {
-            return Err(invalid("--mass-expiry-min", "0", "at least 1 instance"));
+            return Err(invalid("--mass-expiry-min", "0", "must be at least 1"));
         }
         Ok(settings)
     }
 }
 
-/// Checks `--memory-limit`, and converts it from MiB to bytes.
+/// Validates `--memory-limit` and converts it from MiB to bytes.
 fn memory_limit_bytes(mib: Option<usize>) -> Result<Option<usize>, ConfigError> {
     let Some(mib) = mib else {
         return Ok(None);
@@ -421,7 +430,7 @@ fn check_http_hosts(hosts: &[String]) -> Result<(), ConfigError> {
     let is_allowed =
         |character: char| character.is_ascii_alphanumeric() || "-._".contains(character);
     if let Some(host) = hosts.iter().find(|host| !host.chars().all(is_allowed)) {
-        let rule = "must be a host name, without scheme, port or wildcard";
+        let rule = "must be a hostname with no scheme, port or wildcard";
         return Err(invalid("--http-hosts", host.clone(), rule));
     }
     Ok(())
@@ -433,18 +442,18 @@ fn parse_duration(
     max: Duration,
 ) -> Result<Duration, ConfigError> {
     let duration = humantime::parse_duration(text).map_err(|error| {
-        let rule = format!("{error}; a duration looks like 60s or 2m30s");
+        let rule = format!("{error}; expected a duration such as 60s or 2m30s");
         invalid(setting, text, rule)
     })?;
     if duration > max {
-        let rule = format!("at most {}", humantime::format_duration(max));
+        let rule = format!("must be at most {}", humantime::format_duration(max));
         return Err(invalid(setting, text, rule));
     }
     Ok(duration)
 }
 
 impl Config {
-    /// The cluster to create or join when the data directory is empty.
+    /// Returns the cluster to create or join if the data directory is empty.
     pub fn initial_cluster(&self) -> InitialCluster {
         if self.join.is_empty() {
             InitialCluster::New(self.members.clone())
@@ -453,7 +462,7 @@ impl Config {
         }
     }
 
-    /// The address that others use to reach this replica.
+    /// Returns the address that peers and clients use to reach this replica.
     pub fn advertise(&self) -> &str {
         self.members.get(&self.id).map_or("", String::as_str)
     }

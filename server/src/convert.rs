@@ -1,4 +1,7 @@
-//! Converts between wire types and domain types.
+//! Conversions between protobuf messages and domain types.
+//!
+//! Requests are validated and their defaults filled in here, before they become commands in the
+//! log. Validation errors identify the offending field.
 
 mod duration;
 mod frame;

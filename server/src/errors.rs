@@ -12,13 +12,14 @@ use crate::raft::conf_change::{ChangeError, LeaderTransferError};
 use crate::raft::error::{DeliverError, ProposeError};
 use crate::raft::snapshot_receiver::TransferError;
 
-/// Trailer with the time to wait before a retry. gRPC clients with a retry policy obey it.
+/// Trailer that tells clients how long to wait before retrying. Honored by gRPC clients that have a
+/// retry policy.
 pub(crate) const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
 /// The value of [`PUSHBACK`]. A full queue drains well within this time.
 const RETRY_AFTER_MS: &str = "200";
 
-/// The status for a value that is not allowed.
+/// Converts a validation error to `INVALID_ARGUMENT`.
 pub(crate) fn from_invalid(invalid: Invalid) -> Status {
     let details = ErrorDetails {
         field: Some(invalid.field.clone()),
@@ -27,7 +28,7 @@ pub(crate) fn from_invalid(invalid: Invalid) -> Status {
     details.into_status(Code::InvalidArgument, invalid.to_string())
 }
 
-/// The status for a command that the state machine refused.
+/// Converts a state machine rejection to a status.
 pub(crate) fn from_rejection(rejection: Rejection) -> Status {
     if let Rejection::Invalid(invalid) = rejection {
         return from_invalid(invalid);
@@ -54,22 +55,22 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Status {
     details.into_status(Code::FailedPrecondition, message)
 }
 
-/// The status for a refusal that `force` overrules.
+/// Returns a rejection that `force` can override.
 pub(crate) fn forceable_rejection(reason: Reason, message: String) -> Status {
     failed_precondition(reason, message, &["force"])
 }
 
-/// A refusal that only this field of the request overrules, besides `force`.
+/// Returns a rejection that can be overridden by setting `field` (or `force`) in the request.
 pub(crate) fn overridable_rejection(field: &str, message: String) -> Status {
     failed_precondition(Reason::Rejected, message, &[field])
 }
 
-/// The FAILED_PRECONDITION status. `overrides` names the fields of the request that overrule it.
+/// Returns `FAILED_PRECONDITION`, listing the request fields that can override it.
 fn failed_precondition(reason: Reason, message: String, overrides: &[&str]) -> Status {
     ErrorDetails::new(reason, overrides).into_status(Code::FailedPrecondition, message)
 }
 
-/// Adds the trailer that tells the client when to try again.
+/// Adds the [`PUSHBACK`] trailer to `status`.
 pub(crate) fn with_pushback(mut status: Status) -> Status {
     let after = MetadataValue::from_static(RETRY_AFTER_MS);
     status.metadata_mut().insert(PUSHBACK, after);
@@ -84,7 +85,7 @@ impl From<ProposeError> for Status {
             | ProposeError::Unavailable { .. }
             | ProposeError::Halted { .. }
             | ProposeError::Stopped { .. } => Code::Unavailable,
-            // The change may have been made, so this is not UNAVAILABLE, which clients retry.
+            // The change may have been applied, so avoid UNAVAILABLE, which clients retry.
             ProposeError::Unknown { .. } => Code::Unknown,
             ProposeError::Overloaded { .. } => Code::ResourceExhausted,
             ProposeError::TooLarge { .. } => Code::InvalidArgument,
@@ -148,7 +149,7 @@ impl From<TransferError> for Status {
     }
 }
 
-/// The status for an outcome of the wrong type, which is a bug.
+/// Returns `INTERNAL` for a command that produced the wrong type of outcome, which is a bug.
 pub(crate) fn unexpected_outcome(outcome: &Outcome) -> Status {
     Status::internal(format!(
         "unexpected outcome {outcome:?}; please report this"

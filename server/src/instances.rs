@@ -1,4 +1,12 @@
-//! How instances stay in the registry: leases, the streams of sources, and the ends of drains.
+//! Instance lifecycle: registration, leases, sources and drain expiry.
+//!
+//! Instances enter the registry in two ways. Those that register themselves go through `writer` and
+//! hold a lease, which expires unless keepalives renew it (`lease`). Those that come from a source,
+//! such as a Kubernetes cluster, have no lease: the source streams its complete instance sets to
+//! the leader, which commits the differences (`sources`).
+//!
+//! Keepalives, deadlines and source streams live only in memory. The leader turns them into Raft
+//! commands, and an instance changes state only when such a command is applied.
 
 use std::sync::Arc;
 
@@ -22,19 +30,20 @@ pub mod lease;
 pub mod sources;
 pub(crate) mod writer;
 
-/// The state about instances that the tasks and the APIs of a replica share.
+/// Instance state shared by a replica's background tasks and API handlers.
 #[derive(Debug)]
 pub(crate) struct Instances {
     pub(crate) keepalives: Arc<KeepaliveStreams>,
-    /// Expires leases while this replica leads.
+    /// Expires leases while this replica is the leader.
     pub(crate) lessor: Arc<LessorTask>,
     pub(crate) sources: SourceStreams,
     pub(crate) imported: Mutex<ImportStatus>,
 }
 
 impl Instances {
-    /// The handle exists before Raft starts, because applied log entries update the leases. Pass
-    /// the forwarder to [`Instances::start`].
+    /// Creates the handle, along with the forwarder to pass to [`Instances::start`].
+    ///
+    /// Call this before starting Raft, because applying log entries updates the leases.
     pub(crate) fn new(
         replica_id: ReplicaId,
         settings: LeaseSettings,
@@ -57,7 +66,8 @@ impl Instances {
         callers: &Callers,
         forwarder: Forwarder,
     ) {
-        // Without these two, the replica would keep dead instances, or let live ones expire.
+        // Both tasks are essential: dead instances would linger without the lessor, and live ones
+        // would expire without the forwarder.
         let lessor = || Arc::clone(&self.lessor);
         tasks.essential("lessor", lessor().run(cluster.raft.clone()));
         tasks.essential(

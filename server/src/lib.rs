@@ -1,11 +1,20 @@
-//! One replica of a Trimtab registry. ARCHITECTURE.md describes the modules.
+//! A Trimtab registry replica.
+//!
+//! Every durable change is a command in the Raft log, which all replicas apply to the same state
+//! machine. A request is admitted by [`net`], decoded by [`api`] or one of the [`adapters`], and
+//! turned into a command by [`operations`] or [`instances`]. Once the command is applied,
+//! [`callers`] streams the new view to callers and collects their acks. Keepalives, acks and load
+//! reports are held in memory and never enter the log.
+//!
+//! [`node::Node`] starts and stops these components. They form layers, and each only imports those
+//! below it. See ARCHITECTURE.md for the full map.
 
 #![allow(
     missing_docs,
-    reason = "this crate is no library for others: a comment stands where a name does not say enough"
+    reason = "internal crate: items are only documented where the name isn't enough"
 )]
 
-// `storage/testing.rs` is compiled here and in the simulation, and names this crate.
+// `storage/testing.rs` refers to this crate by name because the simulation also compiles it.
 #[cfg(test)]
 extern crate self as trimtab_server;
 

@@ -1,9 +1,10 @@
-//! Runs work that can take 100 ms, without a delay for other tasks.
+//! Runs CPU-heavy work (on the order of 100 ms) without stalling other tasks.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
-/// If `is_long`, Tokio first moves the other tasks of this thread to another thread.
+/// Runs `work` on the current thread. If `is_long` is set and the runtime is multithreaded, the
+/// thread's other tasks are handed off first.
 pub(crate) fn run<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
     let has_other_threads = || {
         let runtime = Handle::try_current();

@@ -1,6 +1,11 @@
-//! What operators see: the status of services and replicas, alarms, the timeline, and the webhook.
+//! Observability for operators: service and replica status, alarms, the timeline and the webhook.
 //!
-//! `Monitor` has one method for each request that only reads. It knows no protocol.
+//! `Monitor` has one protocol-independent method per read-only request. `gather` collects facts
+//! from the registry and the other replicas, `describe` turns them into a response, and `alarms`
+//! decides which of them are problems.
+//!
+//! Alarms are recomputed for every status and never persisted. A background task refreshes the
+//! status and diffs its alarms against the previous ones, which feeds the timeline and the webhook.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,21 +48,22 @@ pub(crate) mod unsupported_settings;
 mod wait_for_acks;
 pub mod webhook;
 
-/// Answers the requests that only read, and holds what a replica records for them.
+/// Serves read-only requests and holds the in-memory state behind them.
 #[derive(Debug)]
 pub(crate) struct Monitor {
     pub(crate) timeline: Arc<Timeline>,
-    /// `None`: the replica has no webhook.
+    /// `None` if no webhook is configured.
     pub(crate) webhook: Option<Arc<Sender>>,
-    /// The services with an alarm about failed calls, as of the last status.
+    /// Services with an error rate alarm, as of the latest status.
     pub(crate) failing: watch::Sender<Arc<BTreeSet<ServiceName>>>,
-    /// The analysis of the rollouts, while this replica leads. The loop of rollouts updates it.
+    /// Canary analysis state, maintained by the rollout loop. `None` unless this replica is the
+    /// leader.
     pub(crate) analysis: Arc<Mutex<Option<Controller>>>,
     state: MonitorState,
-    /// Held while a service is described. The description of a large service takes milliseconds,
-    /// and many at a time would delay the heartbeats between replicas.
+    /// Limits service descriptions to one at a time. A large service takes milliseconds to
+    /// describe, so concurrent requests could delay heartbeats between replicas.
     describe_lock: tokio::sync::Mutex<()>,
-    /// A random id. Replicas that run on copies of one data directory differ only in it.
+    /// A random ID that distinguishes replicas running on copies of the same data directory.
     process_id: u64,
     task_failures: Arc<TaskFailures>,
     cluster: Arc<Cluster>,

@@ -1,7 +1,11 @@
-//! Connections of clients: accept, TLS handshake, HTTP settings, timeouts, and admission.
+//! Connection handling and admission control.
 //!
-//! [`listener`] follows a connection from its socket to its end. The numbers are in
-//! `admission::limits`.
+//! [`listener`] manages each connection from accept to close. It acquires permits from
+//! `connection_limit`, authenticates the client in `handshake` and hands the socket to `http`.
+//! Every request then passes through the `admission` layers before it reaches a handler.
+//!
+//! The goal is that no client can exhaust a replica's memory or file descriptors and lock out
+//! operators or other replicas. All limits and timeouts are defined in `admission::limits`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,15 +35,15 @@ mod raft_runtime;
 mod slow_clients;
 mod socket;
 
-/// The ports and connections of a replica, for the other parts of the server.
+/// A handle to the replica's ports and connections.
 #[derive(Debug)]
 pub(crate) struct Net {
     /// The address of the main port.
     pub(crate) address: SocketAddr,
     pub(crate) listeners: Listeners,
-    /// `None`: connections have no TLS.
+    /// `None` if TLS is disabled.
     pub(crate) tls: Option<Arc<TlsSettings>>,
-    /// Whether other machines can connect without TLS, and then have all rights.
+    /// Whether other machines can connect in plaintext, which grants them every permission.
     pub(crate) accepts_plaintext: bool,
     pub(crate) connections: OpenConnections,
     pub(crate) limit: Arc<ConnectionLimit>,
@@ -48,8 +52,10 @@ pub(crate) struct Net {
 }
 
 impl Net {
-    /// The acceptor exists before the other parts, because a replica without a cluster serves
-    /// requests too. `main` is the address of the main port.
+    /// Starts the background maintenance tasks. `main` is the address of the main port.
+    ///
+    /// The acceptor is created earlier and passed in, because a replica serves requests even before
+    /// it joins a cluster.
     pub(crate) fn start(
         tasks: &Supervisor,
         acceptor: Acceptor,

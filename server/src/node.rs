@@ -1,4 +1,9 @@
-//! Starts and stops the parts of a replica in order.
+//! Replica startup and shutdown.
+//!
+//! [`Node`] opens the data directory, creates or joins a cluster if necessary, and starts Raft. It
+//! then starts the other components from the bottom up and serves their ports. On shutdown, client
+//! streams end first so that clients fail over, and the main port closes last because leadership
+//! transfer needs it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -56,21 +61,21 @@ pub mod bootstrap;
 mod event_dispatch;
 mod ports;
 
-/// How long open requests may take to end at shutdown.
+/// Grace period for in-flight requests during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    #[error("cannot listen on {address}: {source}")]
+    #[error("failed to listen on {address}: {source}")]
     Listen {
         address: SocketAddr,
         source: std::io::Error,
     },
-    #[error("cannot start the thread that writes the audit file: {0}")]
+    #[error("failed to start the audit log thread: {0}")]
     Audit(std::io::Error),
     #[error(transparent)]
     Webhook(#[from] WebhookError),
-    #[error("cannot start the thread that sends Raft messages: {0}")]
+    #[error("failed to start the Raft transport thread: {0}")]
     RaftRuntime(std::io::Error),
     #[error(transparent)]
     Storage(#[from] StorageError),
@@ -86,9 +91,9 @@ pub enum NodeError {
 pub struct Node {
     components: Components,
     data_dir: PathBuf,
-    /// Cancelled when this replica must return to an older cluster.
+    /// Canceled when this replica must rejoin its former cluster.
     must_rejoin: CancellationToken,
-    /// Stops the gRPC server, after leadership was transferred.
+    /// Stops the gRPC server. Canceled after leadership has been transferred.
     closing: CancellationToken,
     server: JoinHandle<()>,
     tasks: Supervisor,
@@ -96,9 +101,14 @@ pub struct Node {
 }
 
 impl Node {
-    /// Listens on the configured address and starts the replica. With an empty data directory,
-    /// waits until it has created or joined a cluster. If dropped before that, the data directory
-    /// belongs to no cluster.
+    /// Binds the configured address and starts the replica.
+    ///
+    /// If the data directory is empty, this waits until the replica has created or joined a
+    /// cluster.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future during that wait leaves the data directory unassigned to any cluster.
     pub fn start(config: Config) -> BoxFuture<'static, Result<Node, NodeError>> {
         Box::pin(async move {
             let address = config.listen;
@@ -108,13 +118,13 @@ impl Node {
         })
     }
 
-    /// Starts on a bound listener. `config.listen` is not used.
+    /// Starts the replica on an existing listener, ignoring `config.listen`.
     pub fn start_on(
         listener: TcpListener,
         config: Config,
     ) -> BoxFuture<'static, Result<Node, NodeError>> {
-        // Boxed, because otherwise each program that starts a node would compile the whole server
-        // again.
+        // Box the future so that the whole server isn't recompiled in every crate that starts a
+        // node.
         Box::pin(Node::start_replica(listener, config))
     }
 
@@ -156,7 +166,7 @@ impl Node {
         .await?;
         ports.open_as_member(&config).await?;
 
-        // Start Raft, with the state that its log entries update.
+        // Start Raft, along with the state that applied entries update.
         let local = local_replica(&config, &storage, address);
         let raft_runtime = RaftRuntime::start().map_err(NodeError::RaftRuntime)?;
         let peers = Peers::new(local, config.members.clone(), raft_runtime.handle().clone())?;
@@ -191,7 +201,7 @@ impl Node {
         let disk = DiskUsageMeter::new(storage.path().to_owned());
         let raft = start::start(replica_config, storage, peers.clone(), dispatcher)?;
 
-        // Start the other parts. Each gets the handles of those that it needs.
+        // Start the remaining components in dependency order.
         let tls = config.tls.as_deref();
         let data_dir = config.data_dir.clone();
         let cluster = Cluster::start(&tasks, raft, peers, disk, startup, stop);
@@ -231,13 +241,18 @@ impl Node {
         self.components.net.address
     }
 
-    /// The addresses of the other protocols, with the ports that the system chose.
+    /// Returns the bound xDS, DNS, Eureka and HTTP addresses, including any OS-assigned ports.
     pub fn listeners(&self) -> Listeners {
         self.components.net.listeners
     }
 
-    /// Waits until this replica serves views: it has caught up, and after a restore instances had
-    /// time to register.
+    /// Waits until this replica is serving views.
+    ///
+    /// The replica must have caught up and, after a restore, given instances time to re-register.
+    ///
+    /// # Errors
+    ///
+    /// Returns the fatal error if the replica fails before catching up.
     pub async fn ready(&self) -> Result<(), String> {
         let handle = &self.components.cluster.raft;
         handle
@@ -254,7 +269,7 @@ impl Node {
         Ok(())
     }
 
-    /// Waits until the replica stops because of a fatal error. Returns the error.
+    /// Waits for a fatal error to stop the replica and returns it.
     pub async fn failed(&self) -> String {
         let mut status = self.components.cluster.raft.status();
         let mut fatal = self.tasks.failures().fatal();
@@ -267,20 +282,22 @@ impl Node {
             .unwrap_or_else(|| "the replica has stopped".to_owned())
     }
 
-    /// The fatal error of Raft or of an essential task.
+    /// Returns the fatal error from Raft or an essential task, if any.
     fn failure(&self) -> Option<String> {
         let raft_error = self.components.cluster.raft.status().borrow().fatal.clone();
         raft_error.or_else(|| self.tasks.failures().fatal().borrow().clone())
     }
 
-    /// Waits until this replica must return to an older cluster that still knows it. Then shut it
-    /// down and start it again with the same settings. It waits for that cluster to add it.
+    /// Waits until this replica must rejoin a former cluster that still lists it as a member.
+    ///
+    /// When this returns, shut the node down and restart it with the same configuration. It will
+    /// then wait to be readmitted.
     pub async fn must_rejoin(&self) {
         self.must_rejoin.cancelled().await;
     }
 
-    /// Stops the replica: ends the streams of callers and instances, transfers leadership, stops
-    /// Raft, then closes the listener.
+    /// Shuts down gracefully: ends caller and instance streams, transfers leadership, stops Raft
+    /// and finally closes the listener.
     pub async fn shutdown(self) {
         info!("stopping");
         let fatal = self.failure();
@@ -297,7 +314,7 @@ impl Node {
         self.closing.cancel();
         let abort = self.server.abort_handle();
         if timeout(DRAIN_TIMEOUT, self.server).await.is_err() {
-            warn!("requests were still open after {DRAIN_TIMEOUT:?}; closing anyway");
+            warn!("requests still in flight after {DRAIN_TIMEOUT:?}; closing anyway");
             abort.abort();
         }
 
@@ -308,8 +325,8 @@ impl Node {
 }
 
 fn open_storage(config: &Config, has_log: bool) -> Result<Storage, StorageError> {
-    // The file of callers shows that the directory was in use. If there is no log, the log was
-    // lost, and the replica must not start as if it were new.
+    // The callers file shows that this directory has been used before, so a missing log means data
+    // loss. The replica must not start as if it were new.
     if !has_log && config.data_dir.join(CALLERS_FILE).exists() {
         return Err(StorageError::NoLog {
             path: config.data_dir.clone(),
@@ -348,10 +365,11 @@ fn acceptor(
     })
 }
 
-/// This replica, as it presents itself to the others. `bound` is the address of the main port.
+/// Returns the identity and address that this replica presents to peers. `bound` is the main
+/// listener's address.
 fn local_replica(config: &Config, storage: &Storage, bound: SocketAddr) -> LocalReplica {
     let identity = storage.identity();
-    // With port 0 the system chooses the port, and others need the real one.
+    // If the configured port is 0, advertise the port that the OS assigned.
     let address = match config.advertise() {
         chosen if chosen.ends_with(":0") => bound.to_string(),
         advertised => advertised.to_owned(),
@@ -367,8 +385,8 @@ fn local_replica(config: &Config, storage: &Storage, bound: SocketAddr) -> Local
     }
 }
 
-/// Starts the checks for a second cluster that was founded by mistake. Returns a token that is
-/// cancelled when this replica must return to the first one.
+/// Starts the tasks that detect an accidentally created second cluster. Returns a token that is
+/// canceled if this replica must rejoin the original one.
 fn watch_for_other_clusters(
     tasks: &Supervisor,
     cluster: &Arc<Cluster>,

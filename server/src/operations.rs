@@ -1,7 +1,11 @@
-//! What operators change, with the guards of each change, and the loop that runs rollouts.
+//! Operator-initiated changes, their guards and the rollout loop.
 //!
-//! `Operations` has one method for each request. A handler decodes the request, calls the method
-//! and encodes the response. So all protocols and the rollouts pass the same guards.
+//! `Operations` has one method per request. API handlers only decode the request and encode the
+//! response, so every protocol goes through the same guards, as do automatic teardowns.
+//!
+//! The guards here depend on state that isn't replicated, such as load reports, acks and scraped
+//! metrics, and run before a command is proposed. Guards that only need replicated state run in the
+//! state machine, in log order.
 
 use std::sync::Arc;
 
@@ -32,10 +36,10 @@ pub mod scrape;
 mod sources;
 mod teardown_guard;
 
-/// The handle of this part.
+/// Executes changes on behalf of operators and deployers.
 ///
-/// Admission has already authorized the method of a request. This part checks only which services a
-/// deployer may change (`principal`).
+/// Admission control has already authorized the RPC method, so this only checks what a deployer may
+/// change (see `principal`).
 #[derive(Debug)]
 pub(crate) struct Operations {
     scraper: Arc<Scraper>,

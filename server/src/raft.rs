@@ -1,14 +1,14 @@
-//! The replicated log, applied to one registry on every replica.
+//! The replicated log, which every replica applies to its own copy of the registry.
 //!
-//! [`handle::Handle`] accepts commands on any replica. One thread (`raft_loop`) passes them to
-//! [`ready_handler`], round by round. It steps [`node`], which is Raft and the registry without I/O
-//! or clock. Then it saves and sends what the node returned, and calls the
-//! [`apply_listener::ApplyListener`]. A committed entry that cannot be read or applied stops the
-//! replica. It is never skipped.
+//! [`handle::Handle`] accepts commands on any replica and queues them for the Raft thread
+//! (`raft_loop`). In each round, [`ready_handler`] feeds a batch of inputs to [`node`], which
+//! combines Raft and the registry without doing I/O or reading a clock. The handler then persists
+//! and sends the node's output and notifies the [`apply_listener::ApplyListener`]. Committed
+//! entries are never skipped: one that can't be decoded or applied stops the replica.
 //!
-//! A follower forwards proposals to the leader by Raft's own message, and answers when it has
-//! applied them. Each proposal names its term, and has no effect in another one. So its result is
-//! known as soon as an entry of a later term is applied.
+//! Followers forward proposals to the leader as Raft messages and respond once they have applied
+//! them locally. A proposal is tagged with its term and has no effect in any other, so its fate is
+//! known as soon as an entry from a later term is applied.
 
 pub mod apply_listener;
 pub mod backup;

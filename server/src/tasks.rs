@@ -1,9 +1,9 @@
-//! Starts the background tasks of a replica, and decides what happens when one of them panics.
+//! Supervises the replica's background tasks.
 //!
-//! All replicas run the same tasks on the same data, so a panic in one of them is likely to happen
-//! in all. If each such panic stopped its replica, one bug could stop the whole registry. So most
-//! tasks are restarted, and raise an alarm. Only a task without which the replica would mislead its
-//! clients stops the replica.
+//! Every replica runs the same tasks on the same data, so a panic on one is likely to occur on all
+//! of them. To keep a single bug from taking down the whole registry, most tasks are restarted
+//! after a panic and raise an alarm. A panic only stops the replica if running without the task
+//! would mislead clients.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -22,28 +22,28 @@ use tokio_util::task::TaskTracker;
 use tracing::error;
 use trimtab_client_core::backoff::Backoff;
 
-/// The bounds of the pause before a task is restarted.
+/// Backoff bounds for restarting a task.
 const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(200);
 const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// A panic is shown for this time.
+/// How long a panic continues to be reported.
 const FAILURE_RETENTION: Duration = Duration::from_secs(10 * 60);
 
-/// The background tasks of one replica.
+/// Spawns and tracks a replica's background tasks.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
     tasks: TaskTracker,
-    /// Cancels the tasks that do not end by themselves.
+    /// Cancels tasks that don't handle shutdown themselves.
     closing: CancellationToken,
     failures: Arc<TaskFailures>,
 }
 
-/// The panics of the tasks.
+/// Records task panics.
 #[derive(Debug, Default)]
 pub struct TaskFailures {
-    /// The last panic of each task that was restarted, by the name of the task.
+    /// The latest panic from each restarted task, keyed by task name.
     restarted: Mutex<BTreeMap<&'static str, LastPanic>>,
-    /// Why the replica must stop.
+    /// The error from a fatal panic, if one has occurred.
     fatal: watch::Sender<Option<String>>,
 }
 
@@ -62,8 +62,8 @@ impl Supervisor {
         }
     }
 
-    /// Runs the task that `start` makes of `state`, until it returns or the replica closes. After a
-    /// panic, it waits and starts a new one.
+    /// Runs `start(state)` until it completes or the replica shuts down, restarting it with backoff
+    /// if it panics.
     pub(crate) fn restarting<S, F>(
         &self,
         name: &'static str,
@@ -77,7 +77,7 @@ impl Supervisor {
         self.spawn_restarting(name, Box::new(move || start(state.clone()).boxed()));
     }
 
-    /// Runs a task until it returns or the replica closes. A panic stops the replica.
+    /// Runs a task until it completes or the replica shuts down. A panic stops the replica.
     pub(crate) fn essential(
         &self,
         name: &'static str,
@@ -87,8 +87,8 @@ impl Supervisor {
         self.self_stopping(name, task.map(drop));
     }
 
-    /// Runs a task that ends by itself when the replica stops, such as a server that first finishes
-    /// its requests. A panic stops the replica, because such a task owns a port or a file.
+    /// Runs a task that handles its own shutdown, such as a server that drains in-flight requests.
+    /// A panic stops the replica, because such tasks own a port or file.
     pub(crate) fn self_stopping(
         &self,
         name: &'static str,
@@ -97,7 +97,7 @@ impl Supervisor {
         self.tasks.spawn(self.stop_on_panic(name, task.boxed()));
     }
 
-    /// Wraps a task that the caller spawns itself, so that its panic stops the replica.
+    /// Wraps a separately spawned task so that a panic stops the replica.
     pub(crate) fn stop_on_panic(
         &self,
         name: &'static str,
@@ -108,9 +108,10 @@ impl Supervisor {
             if let Err(panic) = AssertUnwindSafe(task).catch_unwind().await {
                 let message = panic_message(panic.as_ref());
                 let reason = format!(
-                    "the task {name} has panicked: {message}. Start the replica again, and please report this"
+                    "task {name} panicked: {message}. Restart the replica, and please report \
+                     this bug"
                 );
-                error!(error = reason, "this replica stops");
+                error!(error = reason, "stopping this replica");
                 failures.fatal.send_replace(Some(reason));
             }
         })
@@ -120,7 +121,7 @@ impl Supervisor {
         &self.failures
     }
 
-    /// Waits until all tasks have ended.
+    /// Waits for all tasks to exit.
     pub(crate) async fn wait(&self) {
         self.tasks.close();
         self.tasks.wait().await;
@@ -137,8 +138,7 @@ impl Supervisor {
             let mut started = Instant::now();
             while let Err(panic) = AssertUnwindSafe(start()).catch_unwind().await {
                 failures.record_restart(name, panic.as_ref());
-                // A task that ran for a long time is not in a loop of panics, so it is restarted
-                // after the shortest pause.
+                // A task that ran for a long time isn't crash-looping, so reset its backoff.
                 if started.elapsed() > FAILURE_RETENTION {
                     backoff.reset();
                 }
@@ -151,7 +151,7 @@ impl Supervisor {
 }
 
 impl TaskFailures {
-    /// As [`Supervisor::restarting`], for blocking work on the current thread.
+    /// Like [`Supervisor::restarting`], but for blocking work on the current thread.
     pub(crate) fn restart_on_panic(&self, name: &'static str, mut work: impl FnMut()) {
         let mut backoff = Backoff::new(RESTART_BACKOFF_MIN, RESTART_BACKOFF_MAX);
         while let Err(panic) = catch_unwind(AssertUnwindSafe(&mut work)) {
@@ -165,7 +165,7 @@ impl TaskFailures {
         error!(
             task = name,
             error = message,
-            "a task has panicked, and is restarted"
+            "task panicked; restarting it"
         );
         self.restarted.lock().insert(
             name,
@@ -176,7 +176,7 @@ impl TaskFailures {
         );
     }
 
-    /// The name and the panic message of each task that was restarted in the last ten minutes.
+    /// Returns the name and panic message of each task restarted in the last ten minutes.
     pub(crate) fn recent(&self) -> Vec<(&'static str, String)> {
         let restarted = self.restarted.lock();
         restarted
@@ -186,21 +186,24 @@ impl TaskFailures {
             .collect()
     }
 
-    /// Why the replica must stop, once that is so.
+    /// Subscribes to the error that's set when a panic stops the replica.
     pub(crate) fn fatal(&self) -> watch::Receiver<Option<String>> {
         self.fatal.subscribe()
     }
 }
 
-/// A timer for periodic work. After a slow round it waits a whole period, and does not catch up.
+/// Returns an interval that delays missed ticks instead of bursting to catch up.
 pub(crate) fn ticks(period: Duration) -> Interval {
     let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
 }
 
-/// The result of a child task, or `None` if it was cancelled. Its panic continues in the parent, so
-/// that the supervisor sees it.
+/// Returns a child task's output, or `None` if it was canceled.
+///
+/// # Panics
+///
+/// Resumes the child's panic so that the supervisor sees it.
 pub(crate) fn propagate_panic<T>(result: Result<T, JoinError>) -> Option<T> {
     match result.map_err(JoinError::try_into_panic) {
         Ok(value) => Some(value),
@@ -230,9 +233,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn task_whose_child_panics_is_restarted_ever_more_slowly_and_is_reported() {
+    async fn child_panic_restarts_the_task_with_backoff_and_is_reported() {
         let (supervisor, (sender, mut starts)) = (supervisor(), mpsc::unbounded_channel());
-        supervisor.restarting("judge", &sender, |sender| async move {
+        supervisor.restarting("rollouts", &sender, |sender| async move {
             sender.send(Instant::now()).unwrap();
             propagate_panic::<()>(spawn(async { panic!("a bug") }).await);
         });
@@ -246,7 +249,7 @@ mod tests {
         );
         assert_eq!(
             supervisor.failures.recent(),
-            [("judge", "a bug".to_owned())]
+            [("rollouts", "a bug".to_owned())]
         );
         assert_eq!(*supervisor.failures.fatal().borrow(), None);
 
@@ -268,13 +271,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn panic_of_an_essential_task_stops_the_replica() {
+    async fn essential_task_panic_stops_the_replica() {
         let supervisor = supervisor();
         supervisor.essential("lessor", async { panic!("a bug") });
         supervisor.wait().await;
         let reason = supervisor.failures.fatal().borrow().clone().unwrap();
         assert!(
-            reason.starts_with("the task lessor has panicked: a bug"),
+            reason.starts_with("task lessor panicked: a bug"),
             "{reason}"
         );
     }

@@ -1,8 +1,8 @@
-//! The wall clock, for times that are stored, sent, or shown to operators.
+//! The wall clock, for timestamps that are stored, transmitted or shown to operators.
 //!
-//! Leases and Raft's timeouts do not use it, because it can jump. But some decisions compare it
-//! with a stored time, such as when a drain ends that is older than this process, whether a route
-//! has changed recently, and when a webhook message is too old to send.
+//! Leases and Raft timeouts don't use it because it can jump. A few decisions do compare it with a
+//! stored timestamp, such as when to end a drain that predates this process, whether a route
+//! changed recently, and whether a webhook event is too old to send.
 
 use std::time::SystemTime;
 

@@ -1,6 +1,10 @@
-//! Serves DNS: each service is a name in the zone `trimtab.`.
+//! An authoritative DNS server that publishes each service as a name in the `trimtab.` zone.
 //!
-//! docs/guides/dns.md describes the records and the limits of DNS.
+//! `server` receives queries over UDP and TCP, `query` parses the name, and `response` builds the
+//! reply from the service's `records`. Resolvers can't send acks, so `cached_responses` treats a
+//! revision as acknowledged once all older responses have expired.
+//!
+//! See `docs/guides/dns.md` for the supported records and their limitations.
 
 pub mod cached_responses;
 pub mod query;

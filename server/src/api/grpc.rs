@@ -1,4 +1,8 @@
-//! The gRPC services, one file each.
+//! The gRPC services.
+//!
+//! Most are thin wrappers around a component. The exceptions are the long-lived streams, which keep
+//! per-client state: `watch_protocol` and `watch_body` serve callers, `keepalive_stream` serves
+//! instances, and `sources` serves sync controllers.
 
 pub(crate) mod cluster;
 pub mod discovery;

@@ -1,4 +1,9 @@
-//! HTTP: probes, metrics, the API and the console. docs/guides/http-api.md describes it for users.
+//! The HTTP API, web console, health probes and metrics.
+//!
+//! API handlers translate JSON into the same messages that the gRPC services use, so both protocols
+//! share validation and guards. The API and console are served on both the main port and the HTTP
+//! port, while probes and metrics are only on the latter. See docs/guides/http-api.md for the user
+//! guide.
 
 pub(super) mod changes;
 pub(super) mod console;

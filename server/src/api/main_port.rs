@@ -1,4 +1,4 @@
-//! Serves the gRPC services and the HTTP API of a member on the main port.
+//! Serves gRPC and the HTTP API on the main port, once the replica has joined a cluster.
 
 use std::sync::Arc;
 
@@ -59,8 +59,7 @@ pub(crate) async fn serve(
         .add_service(cluster.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(peer.max_decoding_message_size(MESSAGE_BYTES_MAX));
 
-    // The main port also serves HTTP, so that `trimtab console` needs no other address or port than
-    // the other commands.
+    // Serve HTTP here too, so that `trimtab console` can use the same endpoints as other commands.
     let routes = Routes::from(routes.into_axum_router().merge(http_api));
     acceptor
         .serve(listener, Port::Main, routes, raft_runtime, closing)

@@ -1,7 +1,8 @@
-//! The table of all requests that a replica serves. A request without a row is refused.
+//! The table of every method that a replica serves. Requests for unlisted methods are rejected.
 //!
-//! A row is one operation: the access that it needs, and its paths in gRPC, HTTP and Eureka's API.
-//! So no protocol can ask for less than another one. `http/openapi.toml` documents the HTTP routes.
+//! Each row gives one operation's required permission and its gRPC, HTTP and Eureka paths, so that
+//! every protocol enforces the same permission. The HTTP routes are documented in
+//! `http/openapi.toml`.
 
 use std::sync::LazyLock;
 
@@ -22,10 +23,10 @@ use crate::net::admission::methods::Kind::{
 use crate::net::admission::methods::{Method, Methods};
 
 const READ_ACTION: &str = "read access";
-const REGISTER_ACTION: &str = "registration of instances";
-const REPLICATE_ACTION: &str = "message between replicas";
+const REGISTER_ACTION: &str = "instance registration";
+const REPLICATE_ACTION: &str = "replication";
 
-/// The most frequent requests are first.
+/// Ordered with the most frequently used methods first.
 #[rustfmt::skip]
 static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
     grpc("/trimtab.v1.Discovery/Resolve", Read, Lookup, READ_ACTION)
@@ -97,7 +98,7 @@ static TABLE: LazyLock<Vec<Row>> = LazyLock::new(|| vec![
         .post("/api/v1/services/{service}/rollout/promote", rollouts::promote)
         .post("/api/v1/services/{service}/rollout/abort", rollouts::abort),
 
-    grpc("/trimtab.v1.Sources/Sync", Access::Sync, Stream, "sync of a source"),
+    grpc("/trimtab.v1.Sources/Sync", Access::Sync, Stream, "source sync"),
     grpc("/trimtab.v1.Sources/ListSources", Read, LongRead, READ_ACTION),
     grpc("/trimtab.v1.Sources/AllowSource", Operate, Change, "trimtab source allow or deny"),
     grpc("/trimtab.v1.Sources/RemoveSource", Operate, Change, "trimtab source remove"),
@@ -157,17 +158,17 @@ struct Row {
     methods: Vec<(Method, Server)>,
 }
 
-/// The server that answers a method.
+/// Which server handles a method.
 enum Server {
     Grpc,
     Eureka,
-    /// The main port and the HTTP port both call this handler.
+    /// A handler served on both the main port and the HTTP port.
     Http(Box<MethodRouter<ApiState>>),
-    /// Only the HTTP port answers it, with a handler of its own.
+    /// Served only on the HTTP port, which supplies its own handler.
     HttpPort,
 }
 
-/// All methods, for admission.
+/// Returns all methods, for admission control.
 pub(crate) fn all() -> Methods {
     let mut all = Methods::default();
     for (method, server) in TABLE.iter().flat_map(|row| &row.methods) {
@@ -180,7 +181,7 @@ pub(crate) fn all() -> Methods {
     all
 }
 
-/// The routes of the HTTP API and of the console.
+/// Returns the HTTP API and console routes.
 pub(crate) fn http_routes() -> Router<ApiState> {
     let mut router = Router::new();
     for (method, server) in TABLE.iter().flat_map(|row| &row.methods) {
@@ -191,13 +192,13 @@ pub(crate) fn http_routes() -> Router<ApiState> {
     router
 }
 
-/// The paths that only the HTTP port answers.
+/// Returns the paths that are only served on the HTTP port.
 pub(crate) fn http_port_paths() -> impl Iterator<Item = &'static str> {
     let methods = TABLE.iter().flat_map(|row| &row.methods);
     methods.filter_map(|(method, server)| matches!(server, Server::HttpPort).then_some(method.path))
 }
 
-/// `action` says what a user does to send the request. Refusals name it.
+/// Creates a row with no paths. `action` describes the operation in permission errors.
 fn row(access: Access, kind: Kind, action: &'static str) -> Row {
     Row {
         access,
@@ -250,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn openapi_describes_exactly_the_routes_of_the_api() {
+    fn openapi_matches_the_served_routes() {
         let description: Value = serde_json::from_str(include_str!("http/openapi.json")).unwrap();
         let paths = description["paths"].as_object().unwrap().iter();
         let described = paths.flat_map(|(path, verbs)| {

@@ -1,4 +1,4 @@
-//! The lines of the audit file.
+//! The audit log's line format.
 
 use std::collections::BTreeMap;
 
@@ -14,37 +14,37 @@ use trimtab_registry::timestamp::Timestamp;
 use super::requests::ClientRequest;
 use crate::{convert, wall_clock};
 
-/// One line. Fields that do not apply are absent.
+/// An audit log record. Fields that don't apply are omitted.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Line {
     time: String,
-    /// The id of the cluster.
+    /// The cluster ID, in hex.
     #[serde(skip_serializing_if = "String::is_empty")]
     cluster: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
-    /// The kind of a change of a service as in `trimtab history`, what happened to an instance,
-    /// `cluster`, `requested` or `denied`.
+    /// A change kind from `trimtab history`, an instance event such as `registered`, or one of
+    /// `cluster`, `requested` and `denied`.
     kind: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     service: String,
-    /// The group of `instance`.
+    /// The group that `instance` belongs to.
     #[serde(skip_serializing_if = "String::is_empty")]
     group: String,
-    /// An instance that registered or was removed.
+    /// The instance that was registered or removed.
     #[serde(skip_serializing_if = "String::is_empty")]
     instance: String,
-    /// The group or instance that was changed, or the change of the cluster.
+    /// The affected group or instance, or a description of a cluster change.
     #[serde(skip_serializing_if = "String::is_empty")]
     change: String,
-    /// The new weights, in parts per 10,000.
+    /// The new weights, in basis points.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     weights: BTreeMap<String, u32>,
-    /// The rules of the new route.
+    /// The new routing rules.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     rules: Vec<String>,
-    /// The client that requested the change. If an instance was removed without a request: the
-    /// client that had registered it.
+    /// The client that requested the change. For an instance that was removed automatically, this
+    /// is the client that registered it.
     identity: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     actor: String,
@@ -55,10 +55,10 @@ pub(super) struct Line {
     address: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     request: String,
-    /// How often the request was sent.
+    /// Number of requests that this line represents.
     #[serde(skip_serializing_if = "Option::is_none")]
     count: Option<u64>,
-    /// The number of lines that are missing before this one.
+    /// Number of lines dropped immediately before this one.
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) dropped: u64,
 }
@@ -75,7 +75,7 @@ impl Line {
     pub(super) fn route(change: &RouteChange, cluster: u64) -> Line {
         let kind = convert::change(change).kind().as_str_name();
 
-        // A change with a subject concerns one group or instance, so its line omits the route.
+        // Changes with a subject affect a single group or instance, so the route is omitted.
         let mut weights = BTreeMap::new();
         let mut rules = Vec::new();
         if change.subject.is_none() {
@@ -119,7 +119,7 @@ impl Line {
         }
     }
 
-    /// The line about one of the instances of a change.
+    /// Builds the line for one instance affected by `change`.
     pub(super) fn instance(change: &InstanceChange, instance: &Instance, cluster: u64) -> Line {
         let (kind, identity) = match &change.kind {
             InstanceChangeKind::Registered => ("registered", instance.registered_by()),

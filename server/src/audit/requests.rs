@@ -1,28 +1,29 @@
-//! Limits the lines about requests: a client that repeats a request must not fill the disk (pure).
+//! Rate limits that keep a client from filling the disk with audit lines (pure).
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-/// Minimum time between two lines about the same identity, host and request.
+/// Minimum interval between lines for the same identity, host and method.
 const LINE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum number of different requests of an identity in [`LINE_INTERVAL`]. Others get no line.
+/// Maximum number of distinct method and host pairs logged per identity in each [`LINE_INTERVAL`].
+/// Any more are dropped.
 const DISTINCT_REQUESTS_MAX: usize = 100;
 
-/// A request of an operator, or one that was refused because of the identity of the client.
+/// An operator request, or any request that failed authorization.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct ClientRequest {
     pub(crate) identity: String,
     pub(crate) is_denied: bool,
-    /// The method, or `connection`.
+    /// The method name, or `connection` if the connection itself was rejected.
     pub(crate) request: String,
-    /// The service that the client named, if that was the reason for the refusal.
+    /// The requested service, if the client was denied for lacking access to it.
     pub(crate) service: Option<String>,
     pub(crate) address: SocketAddr,
 }
 
-/// Requests since the last line about them.
+/// Repeats of a request since it was last logged.
 #[derive(Debug)]
 struct Aggregate {
     since: Instant,
@@ -30,24 +31,24 @@ struct Aggregate {
     last: ClientRequest,
 }
 
-/// What happens to a request.
+/// How a request should be logged.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum AddOutcome {
-    /// It needs a line now.
+    /// Log the request immediately.
     NeedsLine,
-    /// A later line has the number of these requests.
+    /// The request will be included in a later line's count.
     Aggregated,
-    /// No line will mention it.
+    /// The request won't be logged.
     Dropped,
 }
 
-/// Counts requests by identity and `is_denied`, and then by request and host. The service is not
-/// part of the key, because a client could name thousands of them.
+/// Counts requests by identity and `is_denied`, then by method and host. The service isn't part of
+/// the key because a client could make up thousands of service names.
 #[derive(Debug, Default)]
 pub(super) struct RequestAggregator(HashMap<(String, bool), HashMap<(String, IpAddr), Aggregate>>);
 
 impl RequestAggregator {
-    /// Adds a request.
+    /// Counts a request and returns how it should be logged.
     pub(super) fn add(&mut self, request: &ClientRequest, now: Instant) -> AddOutcome {
         let client = (request.identity.clone(), request.is_denied);
         let requests = self.0.entry(client).or_default();
@@ -71,7 +72,7 @@ impl RequestAggregator {
         AddOutcome::NeedsLine
     }
 
-    /// The requests that were counted and need a line now, with their number.
+    /// Returns the aggregated requests that are due to be logged, with their counts.
     pub(super) fn due(&mut self, now: Instant) -> Vec<(ClientRequest, u64)> {
         let mut due = Vec::new();
         self.0.retain(|_, requests| {
@@ -79,8 +80,8 @@ impl RequestAggregator {
                 if now.duration_since(aggregate.since) < LINE_INTERVAL {
                     return true;
                 }
-                // The request was not repeated for a whole interval. It is forgotten, so that its
-                // next occurrence gets a line at once.
+                // Forget a request that hasn't recurred for a full interval, so that its next
+                // occurrence is logged immediately.
                 if aggregate.count == 0 {
                     return false;
                 }
@@ -96,11 +97,11 @@ impl RequestAggregator {
     }
 }
 
-/// Maximum number of instances with a line in [`LINE_INTERVAL`] that one identity registers: those
-/// of the largest service. Without a limit, a service could fill the disk, and hide later changes.
+/// Maximum number of instance lines per identity in each [`LINE_INTERVAL`], sized for the largest
+/// possible service. Without a limit, one service could fill the disk and hide later changes.
 const INSTANCES_MAX: u32 = 20_000;
 
-/// The lines about instances of each identity in the current interval.
+/// Counts instance lines per identity in the current interval.
 #[derive(Debug, Default)]
 pub(super) struct InstanceLineLimiter {
     by_identity: HashMap<String, u32>,
@@ -108,8 +109,8 @@ pub(super) struct InstanceLineLimiter {
 }
 
 impl InstanceLineLimiter {
-    /// Returns whether an instance that this identity registered may have a line now. Clients
-    /// without TLS have no limit.
+    /// Counts a line for an instance registered by `identity` and returns whether it's within the
+    /// limit. Plaintext clients aren't limited.
     pub(super) fn allows(&mut self, identity: &str, now: Instant) -> bool {
         if self.since.is_none_or(|since| now - since >= LINE_INTERVAL) {
             self.by_identity.clear();
@@ -130,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_request_has_one_line_a_minute_with_their_number() {
+    fn repeated_requests_are_aggregated_into_one_line_per_minute() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let for_service = |request: &str, service: u64| ClientRequest {
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn service_that_registers_all_the_time_does_not_fill_the_disk() {
+    fn instance_lines_are_rate_limited_per_identity() {
         let mut lines = InstanceLineLimiter::default();
         let now = Instant::now();
         let cart_lines = (0..3 * INSTANCES_MAX).filter(|_| lines.allows("cart", now));

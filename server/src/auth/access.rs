@@ -1,51 +1,52 @@
-//! The kinds of access, and the roles that have them (pure).
+//! Permissions and the roles that grant them (pure).
 
 use trimtab_tls::Role;
 
-/// What a request does.
+/// The permission that a request requires.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Access {
-    /// Asks whether the replica runs and is ready. Probes have no certificate.
+    /// Check liveness and readiness. Probes don't present a certificate.
     Probe,
-    /// Asks which replica of which cluster answers. Each command begins with it.
+    /// Read the replica and cluster IDs, which every CLI command does first.
     Identify,
-    /// Reads services, instances, routes and the state of the cluster.
+    /// Read services, instances, routes and cluster state.
     Read,
-    /// Reports the load of instances. It influences warnings, and checks that refuse a change.
+    /// Send load reports, which feed into warnings and guards.
     Report,
-    /// Registers instances of the client's own service, and keeps them registered.
+    /// Register instances of the client's own service and renew their leases.
     Register,
-    /// Sets the instances of the client's own source.
+    /// Sync the instances of the client's own source.
     Sync,
-    /// Changes routes, rollouts or instances. `Admin` checks which services a deployer may change.
+    /// Change routes, rollouts or instances. The `operations` module further restricts a deployer
+    /// to its own services.
     Deploy,
-    /// Saves the state.
+    /// Save a snapshot.
     Backup,
-    /// Changes what concerns all services: replicas, revocations, sources, and which services
-    /// exist.
+    /// Manage cluster-wide state: replicas, revocations, sources and the set of services.
     Operate,
-    /// Speaks for a replica.
+    /// Act as a replica.
     Replicate,
 }
 
-/// What the client of a connection has proven.
+/// The result of authenticating a client.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Subject {
-    /// A certificate that gives a role.
+    /// A certificate that maps to a role.
     Role(Role),
-    /// A certificate that gives none.
+    /// A certificate that doesn't map to any role.
     Unmapped,
-    /// TLS without a certificate, and the settings let such clients read.
+    /// TLS without a client certificate, when anonymous reads are enabled.
     Anonymous,
-    /// TLS without a certificate otherwise. Only the HTTP port accepts it, for probes.
+    /// TLS without a client certificate, when anonymous reads are disabled. Only accepted on the
+    /// HTTP port, for probes.
     Unauthenticated,
-    /// The connection has no TLS, and the settings of the replica allow that.
+    /// A plaintext connection to a replica that's configured to allow them.
     Plaintext,
-    /// No TLS, by `--eureka-plaintext`. That port limits it to the services of the flag.
+    /// A plaintext Eureka client, restricted to the services listed in `--eureka-plaintext`.
     EurekaPlaintext,
 }
 
-/// The command that makes a certificate for a role.
+/// Returns the command that issues a certificate for `role`.
 pub fn issue_command(role: &Role) -> String {
     let host = match role {
         Role::Replica(_) => " --host HOST",
@@ -54,9 +55,11 @@ pub fn issue_command(role: &Role) -> String {
     format!("trimtab cert issue {role}{host} --out DIR")
 }
 
-/// Whether a client has an access. `is_expired`: its certificate has expired, and its grace period
-/// has not. Then it may read and keep its instances registered, so that calls continue. Replicas go
-/// on too: without them no instance stays registered.
+/// Returns whether `subject` has the given permission.
+///
+/// `is_expired` means that the certificate has expired but is still within its grace period. To
+/// keep traffic flowing, such clients can still read and renew leases. Replicas keep all of their
+/// permissions, since every lease depends on them.
 pub fn allows(subject: &Subject, access: Access, is_expired: bool) -> bool {
     let is_read = matches!(access, Access::Identify | Access::Read | Access::Report);
     match subject {
@@ -79,7 +82,7 @@ pub fn allows(subject: &Subject, access: Access, is_expired: bool) -> bool {
 }
 
 impl Access {
-    /// The role that an error names.
+    /// Returns the role to suggest in a permission error.
     pub fn required_role(self) -> &'static str {
         match self {
             Access::Probe | Access::Identify | Access::Read | Access::Report => "reader",

@@ -1,4 +1,4 @@
-//! The client of one connection: its address, its certificate and its role.
+//! A connected client's address, certificate and role.
 
 mod proxy;
 
@@ -25,60 +25,61 @@ use crate::audit::{Audit, ClientRequest};
 use crate::auth::access::{Access, Subject, allows, issue_command};
 use crate::auth::tls_settings::TlsSettings;
 
-/// The name under which a connection between replicas is listed in [`ClientConnection::uses`].
+/// The label for replica-to-replica connections in [`ClientConnection::uses`].
 pub(crate) const REPLICA: &str = "replica";
 
-/// The period over which clients that must leave their connections are spread, in seconds. So they
-/// do not all connect again at once.
+/// Window over which forced disconnects are spread, to avoid a reconnect storm.
 const DISCONNECT_JITTER_SECS: u64 = 5;
 
-/// How long a client that still uses an old certificate keeps a connection at most, in seconds: a
-/// hundredth of the lifetime, within these bounds.
+/// Bounds on the maximum connection age for a certificate that's overdue for renewal. Within these
+/// bounds, the age is 1% of the certificate's lifetime.
 const RECONNECT_SECS_MIN: u64 = 10;
 const RECONNECT_SECS_MAX: u64 = 3_600;
 
-/// Maximum number of uses that are kept. A process can register thousands of instances.
+/// Maximum number of uses recorded per connection, since one process can register thousands of
+/// instances.
 const USES_MAX: usize = 4;
 
-/// The client of a connection, and what it has proven. Each request has it as an extension.
+/// A connected client and its authentication state, attached to every request as an extension.
 #[derive(Debug)]
 pub struct ClientConnection {
     pub address: SocketAddr,
-    /// The certificate of the client. `None` if the client sent none, or uses no TLS.
+    /// The client certificate, if one was presented.
     pub certificate: Option<Certificate>,
-    /// The chain of `certificate`. It is kept to verify the client again when the CAs change.
+    /// The certificate chain, kept so that the client can be reverified when the trusted CAs
+    /// change.
     chain: Option<CertificateChain>,
-    /// The CA that `chain` led to when the client connected.
+    /// The CA that `chain` was verified against during the handshake.
     ca: Option<CaId>,
     pub subject: Subject,
-    /// Finds the roles of the users behind a proxy. `None` if the client is no proxy.
+    /// Role mapping for proxied users. Only set if the client is a proxy.
     user_roles: Option<Box<RoleMapping>>,
-    /// Whether this is a user behind a proxy, for one request.
+    /// Whether this value represents the user behind a single proxied request.
     pub(crate) is_user: bool,
-    /// The source of the client, if that source is one of `--deployer-sources`.
+    /// The client's source, if it's listed in `--deployer-sources`.
     pub(crate) deployer_source: Option<SourceName>,
-    /// When the connection was accepted. All times here are in seconds since 1970.
+    /// When the connection was accepted. All times in this struct are Unix seconds.
     accepted_at: u64,
-    /// When the client must leave the connection. `u64::MAX`: no limit.
+    /// When the client must reconnect, or `u64::MAX` for never.
     expires_at: AtomicU64,
-    /// Records refused requests.
+    /// Records operator requests and denied requests.
     audit: Audit,
-    /// Cancelled when the client must leave: its streams end, and it opens another connection for
-    /// new requests.
+    /// Canceled when the client must reconnect, which ends its streams and moves new requests to a
+    /// new connection.
     pub shutdown: CancellationToken,
-    /// Describes the first request. It stands in for `uses` while that is empty.
+    /// A description of the first request, reported while `uses` is empty.
     first_use: OnceLock<String>,
     /// The client library and version, taken from the first request.
     user_agent: OnceLock<String>,
     /// Callers and instances that use the connection.
     uses: Mutex<BTreeSet<String>>,
-    /// An instance of the client that serves a certificate that is due for renewal, and the end of
-    /// that certificate.
+    /// The name and certificate expiry of one of the client's instances whose serving certificate
+    /// is due for renewal.
     served: Mutex<Option<(String, u64)>>,
 }
 
 impl ClientConnection {
-    /// A connection without TLS. Its client may do everything.
+    /// Creates a plaintext client, which has every permission.
     pub fn plaintext(address: SocketAddr) -> ClientConnection {
         ClientConnection {
             address,
@@ -146,12 +147,12 @@ impl ClientConnection {
         }
     }
 
-    /// The client that sent a request. Each listener adds it.
+    /// Returns the client that the listener attached to a request.
     pub fn from_extensions(extensions: &http::Extensions) -> Result<Arc<ClientConnection>, Status> {
         extensions
             .get::<Arc<ClientConnection>>()
             .cloned()
-            .ok_or_else(|| Status::internal("the client of this connection is not known"))
+            .ok_or_else(|| Status::internal("request is missing client connection information"))
     }
 
     /// Records the first product in the `User-Agent` header of the connection's first request.
@@ -165,12 +166,13 @@ impl ClientConnection {
         });
     }
 
-    /// The client library and version, such as `trimtab-client/0.1.0`. Empty if not reported.
+    /// Returns the client library and version, such as `trimtab-client/0.1.0`, or an empty string
+    /// if none was reported.
     pub(crate) fn user_agent(&self) -> &str {
         self.user_agent.get().map_or("", String::as_str)
     }
 
-    /// Adds what uses the connection, such as `caller web-1`.
+    /// Records something that uses the connection, such as `caller web-1`.
     pub fn add_use(&self, name: impl FnOnce() -> String) {
         let mut uses = self.uses.lock();
         if uses.len() < USES_MAX {
@@ -178,7 +180,8 @@ impl ClientConnection {
         }
     }
 
-    /// Callers and instances that use the connection, or else the first request. Empty before that.
+    /// Returns the callers and instances using the connection, falling back to a description of the
+    /// first request. The list is empty until a request arrives.
     pub fn uses(&self) -> Vec<String> {
         let uses = self.uses.lock();
         if uses.is_empty() {
@@ -188,13 +191,13 @@ impl ClientConnection {
         }
     }
 
-    /// Returns an id or name that the client chose, followed by the client's identity. So a client
-    /// with another identity gets another id, even if it chooses the same text.
+    /// Qualifies a client-chosen ID or name with the client's identity, so that it can't collide
+    /// with one chosen by another identity.
     pub fn qualified_id(&self, name: &str) -> String {
         self.with_owner(sanitize_client_name(name))
     }
 
-    /// As [`Self::qualified_id`], for an id that is valid and must not be shortened.
+    /// Like [`Self::qualified_id`], but for a validated ID that must not be truncated.
     pub fn with_owner(&self, name: String) -> String {
         match self.identity() {
             Some(identity) => format!("{name} of {identity}"),
@@ -203,7 +206,8 @@ impl ClientConnection {
         }
     }
 
-    /// The release that a caller has named, or else the service of its certificate.
+    /// Returns the release that a caller claims to belong to, falling back to the service in its
+    /// certificate.
     pub fn part_of(&self, claimed: &str) -> Option<CallerService> {
         claimed.parse().ok().or_else(|| match &self.subject {
             Subject::Role(Role::Service(service)) => service.parse().ok(),
@@ -211,8 +215,8 @@ impl ClientConnection {
         })
     }
 
-    /// The source of the calls that this client reports. With TLS, only the certificate of the
-    /// named service proves it.
+    /// Returns the source to attribute this client's reported traffic to. With TLS, the source only
+    /// counts as verified if the certificate belongs to the claimed service.
     pub fn source_of_requests(&self, claimed: &str) -> Source {
         let release = self.part_of(claimed);
         let is_verified = release.as_ref().is_some_and(|release| match &self.subject {
@@ -225,7 +229,8 @@ impl ClientConnection {
         }
     }
 
-    /// Whether the client may report the calls of the Pods behind it. Without TLS, each client may.
+    /// Returns whether the client may report traffic for the Pods behind it. Plaintext clients
+    /// always may.
     pub fn is_gateway(&self) -> bool {
         match &self.subject {
             Subject::Role(Role::Reader(Some(name))) => name.starts_with("gateway."),
@@ -237,8 +242,8 @@ impl ClientConnection {
         Some(&self.certificate.as_ref()?.identity)
     }
 
-    /// Whether the client has proven that it is an operator, a deployer or a replica. The requests
-    /// of these roles repair outages, so they must pass under overload.
+    /// Returns whether the client authenticated as an operator, deployer or replica. These roles
+    /// are needed to fix outages, so their requests must be admitted under overload.
     pub fn is_privileged(&self) -> bool {
         matches!(
             self.subject,
@@ -246,21 +251,23 @@ impl ClientConnection {
         )
     }
 
-    /// Whether the client is known not to be privileged. A client without TLS is no tenant, because
-    /// it may be an operator or a replica.
+    /// Returns whether the client is known to be unprivileged. This is false for plaintext clients,
+    /// which could be operators or replicas.
     pub fn is_tenant(&self) -> bool {
         !self.is_privileged() && self.subject != Subject::Plaintext
     }
 
-    /// Whether the client has proven that it is a replica.
+    /// Returns whether the client authenticated as a replica.
     pub fn is_replica(&self) -> bool {
         matches!(self.subject, Subject::Role(Role::Replica(_)))
     }
 
-    /// The identity of the client, for the history. It is empty if the client has no certificate.
+    /// Returns the identity to record in the history, which is empty if the client has no
+    /// certificate.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT: the identity is too long, or has control characters.
+    ///
+    /// Returns `INVALID_ARGUMENT` if the identity is too long or contains control characters.
     pub fn authenticated_identity(&self) -> Result<text::Identity, Status> {
         let identity = self.identity().map_or("", Identity::as_str);
         text::Identity::parse(identity).map_err(|error| Status::invalid_argument(error.to_string()))
@@ -271,33 +278,33 @@ impl ClientConnection {
             .is_some_and(|identity| credentials.is_revoked(identity))
     }
 
-    /// When the client must leave the connection. `u64::MAX`: no limit.
+    /// Returns when the client must reconnect, in Unix seconds, or `u64::MAX` for never.
     pub fn expires_at(&self) -> u64 {
         self.expires_at.load(Ordering::Relaxed)
     }
 
-    /// Whether the client could connect again with the same certificate.
+    /// Returns whether `loaded` would accept the client's certificate on a new connection.
     pub fn is_accepted_by(&self, loaded: &LoadedCredentials) -> bool {
         self.chain
             .as_ref()
             .is_none_or(|chain| loaded.accepts(chain))
     }
 
-    /// Makes the client leave the connection within some seconds.
+    /// Forces the client to reconnect within a few seconds.
     pub fn schedule_disconnect(&self) {
         let deadline = credentials::now() + rand::random_range(0..=DISCONNECT_JITTER_SECS);
         self.expires_at.fetch_min(deadline, Ordering::Relaxed);
     }
 
-    /// Whether the client's certificate has expired. An expired certificate is still accepted for
-    /// some requests during a grace period.
+    /// Returns whether the client's certificate has expired. Some requests are still allowed during
+    /// a grace period.
     pub fn is_expired(&self) -> bool {
         let certificate = self.certificate.as_ref();
         certificate.is_some_and(|certificate| certificate.not_after < credentials::now())
     }
 
-    /// An instance of the client that serves a certificate that is due for renewal, and the end of
-    /// that certificate.
+    /// Returns the name and certificate expiry of one of the client's instances whose serving
+    /// certificate is due for renewal.
     pub fn served_certificate(&self) -> Option<(String, u64)> {
         self.served.lock().clone()
     }
@@ -306,23 +313,28 @@ impl ClientConnection {
         *self.served.lock() = served;
     }
 
-    /// Whether the client's certificate was already due for renewal when the client connected. That
-    /// shows that the client has no newer certificate.
+    /// Returns whether the client connected with a certificate that was already due for renewal,
+    /// which implies that it doesn't have a newer one.
     pub fn is_renewal_due(&self) -> bool {
         let certificate = self.certificate.as_ref();
         certificate.is_some_and(|certificate| self.accepted_at >= certificate.renewal_due())
     }
 
-    /// When the client's CA expires, if it is being retired and the certificate would outlast it.
+    /// Returns when the client's CA expires, if that CA is being retired and the certificate would
+    /// outlast it.
     pub fn retiring_ca_expiry(&self, loaded: &LoadedCredentials) -> Option<u64> {
         let expiry = loaded.retiring_ca_expiry(self.ca.as_ref()?)?;
         (expiry < self.certificate.as_ref()?.not_after).then_some(expiry)
     }
 
-    /// Checks that the client has this access. `action` is what a user does to send `request`.
+    /// Checks that the client has the given permission.
+    ///
+    /// `request` is the method name, and `action` describes it to the user, for example as the CLI
+    /// command that sends it.
     ///
     /// # Errors
-    /// PERMISSION_DENIED. The message names the identity and the next command.
+    ///
+    /// Returns `PERMISSION_DENIED` with the client's identity and a suggested fix.
     pub fn require(&self, access: Access, request: &str, action: &str) -> Result<(), Status> {
         self.first_use.get_or_init(|| match access {
             Access::Replicate => REPLICA.to_owned(),
@@ -339,18 +351,18 @@ impl ClientConnection {
             return Ok(());
         }
 
-        // A connection keeps the certificate that it began with. The client is made to leave,
-        // because it may have the right certificate when it connects again.
+        // A connection's certificate can't change, so force a reconnect in case the client has
+        // since been given the right one.
         if self.subject == Subject::Unmapped || access == Access::Replicate {
             self.schedule_disconnect();
         }
 
         let reason = self.denial_reason(access, is_expired, is_granted);
-        Err(self.deny(request, None, format!("{request} ({action}) {reason}")))
+        Err(self.deny(request, None, format!("permission denied for {request} ({action}): {reason}")))
     }
 
-    /// The end of the message of a refusal by [`Self::require`]. `is_granted` says that the client
-    /// has the access as one of `--deployer-sources`.
+    /// Explains why [`Self::require`] denied a request. `is_granted` is true if
+    /// `--deployer-sources` grants the client this permission.
     fn denial_reason(&self, access: Access, is_expired: bool, is_granted: bool) -> String {
         let name = self.name();
         let needed = access.required_role();
@@ -359,39 +371,43 @@ impl ClientConnection {
 
         match &self.subject {
             Subject::Role(Role::Proxy(_)) => format!(
-                "is refused: {name} is a proxy. It may only send HTTP requests with one valid header trimtab-user"
+                "{name} is a proxy and can only send HTTP requests with exactly one valid \
+                 trimtab-user header"
             ),
             _ if is_expired && self.is_user => {
-                format!("is refused for {name}: the certificate of the proxy has expired")
+                format!("the proxy certificate for {name} has expired")
             }
             Subject::Role(role) if is_denied_by_expiry => format!(
-                "is refused: the certificate of {name} has expired. To make a new one: {}",
+                "the certificate for {name} has expired. To issue a new one: {}",
                 issue_command(role)
             ),
             Subject::Role(Role::Source(source)) if access == Access::Deploy => format!(
-                "is refused: {name} has the role source/{source}, and this needs {needed}. For Argo Rollouts, start the replicas with --deployer-sources {source}"
+                "{name} has the role source/{source}, but {needed} is required. For Argo \
+                 Rollouts, start the replicas with --deployer-sources {source}"
             ),
             Subject::Role(role) => format!(
-                "is refused: {name} has the role {role}, and this needs {needed}. {}",
+                "{name} has the role {role}, but {needed} is required. {}",
                 self.denial_hint()
             ),
             Subject::Unmapped => format!(
-                "is refused: {name} has no role here. Start the replicas with a --role-mapping for it"
+                "{name} has no role. To assign one, start the replicas with --role-mapping"
             ),
-            _ => "is refused: it needs a client certificate. For a browser: trimtab console"
+            _ => "a client certificate is required. For browser access, run `trimtab console`"
                 .to_owned(),
         }
     }
 
-    /// Checks that an instance acts for its own service.
+    /// Checks that the client may register instances of `service`.
     ///
     /// # Errors
-    /// PERMISSION_DENIED.
+    ///
+    /// Returns `PERMISSION_DENIED` if the certificate belongs to a different service.
     pub fn require_service(&self, service: &ServiceName) -> Result<(), Status> {
         match &self.subject {
             Subject::Role(Role::Service(certified)) if **certified != *service.as_str() => {
                 let message = format!(
-                    "{} may register instances of {certified}, not of {service}. Set TRIMTAB_TLS to the directory of another certificate",
+                    "{} can only register instances of {certified}, not {service}. Set \
+                     TRIMTAB_TLS to a different certificate directory",
                     self.name()
                 );
                 Err(self.deny("Registration", Some(service.as_str()), message))
@@ -400,7 +416,7 @@ impl ClientConnection {
         }
     }
 
-    /// The services of a deployer. `None` for all other clients.
+    /// Returns the services that the client may deploy, or `None` if it isn't a deployer.
     pub fn deployed_services(&self) -> Option<&[Arc<str>]> {
         match &self.subject {
             Subject::Role(Role::Deployer(services)) => Some(services),
@@ -408,15 +424,17 @@ impl ClientConnection {
         }
     }
 
-    /// Checks that a deployer may change `service`. `reason` continues the message of a refusal.
+    /// Checks that a deployer may change `service`.
     ///
     /// # Errors
-    /// PERMISSION_DENIED.
+    ///
+    /// Returns `PERMISSION_DENIED`, with `reason` appended to the service name, if the deployer's
+    /// role doesn't cover `service`.
     pub fn require_deployer_of(&self, service: &ServiceName, reason: &str) -> Result<(), Status> {
         match self.deployed_services() {
             Some(allowed) if !allowed.iter().any(|name| **name == *service.as_str()) => {
                 let message = format!(
-                    "{} may change {}, not {service}{reason}. {}",
+                    "{} can only change {}, not {service}{reason}. {}",
                     self.name(),
                     allowed.join(", "),
                     self.denial_hint()
@@ -427,15 +445,17 @@ impl ClientConnection {
         }
     }
 
-    /// Checks that a sync acts for its own source.
+    /// Checks that the client may sync instances for `source`.
     ///
     /// # Errors
-    /// PERMISSION_DENIED.
+    ///
+    /// Returns `PERMISSION_DENIED` if the certificate belongs to a different source.
     pub fn require_source(&self, source: &str) -> Result<(), Status> {
         match &self.subject {
             Subject::Role(Role::Source(certified)) if **certified != *source => {
                 let message = format!(
-                    "{} may set the instances of source {certified}, not of {}. Set TRIMTAB_TLS to the directory of another certificate",
+                    "{} can only sync instances for source {certified}, not {}. Set TRIMTAB_TLS \
+                     to a different certificate directory",
                     self.name(),
                     sanitize_client_name(source)
                 );
@@ -445,8 +465,7 @@ impl ClientConnection {
         }
     }
 
-    /// The refusal of an instance that is new or would change, because the certificate of the
-    /// client has expired.
+    /// Returns the error for an attempt to add or modify an instance with an expired certificate.
     pub fn deny_instance_change(&self, service: &ServiceName, instance: &InstanceId) -> Status {
         let name = self.name();
         let renew = match &self.subject {
@@ -454,54 +473,59 @@ impl ClientConnection {
             _ => String::new(),
         };
         let message = format!(
-            "the certificate of {name} has expired. It can only keep instances registered, and {instance} of {service} is \
-             new or would change. Replace tls.crt and tls.key in the directory that --tls or TRIMTAB_TLS names{renew}"
+            "cannot add or modify instance {instance} of {service}: the certificate for {name} \
+             has expired and can only renew existing registrations. Replace tls.crt and tls.key \
+             in the --tls or TRIMTAB_TLS directory{renew}"
         );
         self.deny("Registration", Some(service.as_str()), message)
     }
 
-    /// The identity that callers must find at an instance of `service` that serves TLS. It is taken
-    /// from the instance's own connection, so an instance cannot claim another identity.
+    /// Returns the identity that callers should expect from a TLS-serving instance of `service`.
+    ///
+    /// The identity comes from the instance's own connection, so it can't be spoofed.
     ///
     /// # Errors
-    /// PERMISSION_DENIED: the client is no instance.
+    ///
+    /// Returns `PERMISSION_DENIED` if the client doesn't have a service role.
     pub fn instance_identity(&self, service: &str) -> Result<&Identity, Status> {
         match (&self.subject, self.identity()) {
             (Subject::Role(Role::Service(_)), Some(identity)) => Ok(identity),
             _ => Err(Status::permission_denied(format!(
-                "{} cannot register an instance that serves TLS: callers expect the identity that registers it. Use the \
-                 certificate of the instance: trimtab cert issue service/{service} --out DIR",
+                "{} cannot register an instance that serves TLS, because callers expect an \
+                 instance to present the identity that registered it. Use the instance's own \
+                 certificate: trimtab cert issue service/{service} --out DIR",
                 self.name()
             ))),
         }
     }
 
-    /// Checks that a replica acts for itself.
+    /// Checks that the client may act as replica `id`.
     ///
     /// # Errors
-    /// PERMISSION_DENIED.
+    ///
+    /// Returns `PERMISSION_DENIED` if the certificate belongs to a different replica.
     pub fn require_replica(&self, id: ReplicaId) -> Result<(), Status> {
         match self.subject {
             Subject::Role(Role::Replica(Some(certified))) if certified != id.0 => {
-                // The client may have the right certificate when it connects again.
+                // Force a reconnect in case the client has since been given the right certificate.
                 self.schedule_disconnect();
-                let message = format!("{} sends a message as replica {id}", self.name());
+                let message = format!("{} is not allowed to send messages as replica {id}", self.name());
                 Err(self.deny("Peer", None, message))
             }
             _ => Ok(()),
         }
     }
 
-    /// How the client can get another role.
+    /// Returns a hint on how to get the required role.
     fn denial_hint(&self) -> &'static str {
         if self.is_user {
-            "Ask for a group with that role"
+            "Ask to be added to a group with the required role"
         } else {
-            "Set TRIMTAB_TLS to the directory of another certificate"
+            "Set TRIMTAB_TLS to a different certificate directory"
         }
     }
 
-    /// PERMISSION_DENIED, with a line in the audit file.
+    /// Records a denial in the audit log and returns `PERMISSION_DENIED`.
     pub(crate) fn deny(&self, request: &str, service: Option<&str>, message: String) -> Status {
         let is_denied = true;
         self.audit_request(request, service, is_denied);
@@ -518,7 +542,7 @@ impl ClientConnection {
         });
     }
 
-    /// The identity of the client, if it has one, and its address.
+    /// Returns the client's address, prefixed with its identity if it has one.
     pub fn name_and_address(&self) -> String {
         match self.identity() {
             Some(identity) => format!("{identity} at {}", self.address),
@@ -526,7 +550,7 @@ impl ClientConnection {
         }
     }
 
-    /// The identity of the client, or its address if it has no identity.
+    /// Returns the client's identity, falling back to its address.
     pub fn name(&self) -> String {
         match self.identity() {
             Some(identity) => identity.to_string(),
@@ -535,16 +559,18 @@ impl ClientConnection {
     }
 }
 
-/// When a new connection ends, in seconds since 1970. Then the client connects again, and uses its
-/// new certificate if it has one. The time is random, so that not all clients connect at once.
+/// Returns when a new connection should be recycled, in Unix seconds.
+///
+/// Reconnecting makes the client present its renewed certificate, if it has one. The deadline is
+/// jittered to avoid a reconnect storm.
 fn connection_deadline(certificate: &Certificate, now: u64, max_grace: Duration) -> u64 {
     let due = certificate.renewal_due();
     if now < due {
         return rand::random_range(due..=due + (certificate.not_after - due) / 4);
     }
 
-    // The certificate is due already, and the client has connected with it anyway. The connection
-    // is kept short, so that a new certificate comes into use soon.
+    // The certificate is already due for renewal. Keep the connection short-lived so that a
+    // replacement is picked up quickly.
     let max_age = (certificate.lifetime() / 100).clamp(RECONNECT_SECS_MIN, RECONNECT_SECS_MAX);
     let expires_at = now + rand::random_range(max_age / 2..=max_age);
     certificate.grace_expires_at(max_grace).min(expires_at)
@@ -557,7 +583,7 @@ mod tests {
     const DAY: u64 = 86_400;
 
     #[test]
-    fn client_connects_again_until_it_has_a_new_certificate() {
+    fn client_reconnects_until_its_certificate_is_renewed() {
         let certificate = Certificate {
             identity: "spiffe://trimtab/service/cart".into(),
             not_before: 0,
@@ -575,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn name_without_certificate_is_not_that_of_an_identity() {
+    fn anonymous_client_cannot_spoof_a_qualified_id() {
         let mut client = ClientConnection::plaintext(([127, 0, 0, 1], 1).into());
         assert_eq!(client.qualified_id("shop-7"), "shop-7");
         client.subject = Subject::Anonymous;

@@ -1,7 +1,7 @@
-//! Finds the addresses of instances that are on the host from which a client connects.
+//! Checks whether instance addresses belong to the host that a client connects from.
 //!
-//! This is the proof that a service needs to take an address from another service. The replica
-//! resolves host names, so the client cannot choose the result.
+//! A service can only take over another service's address if it passes this check. Hostnames are
+//! resolved by the replica, so the client can't influence the result.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -17,28 +17,29 @@ use trimtab_tls::Role;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
 
-/// A registration waits at most this time for a name server. Then it continues without the proof.
+/// DNS lookup timeout, after which the registration proceeds with the host unverified.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of host names that are resolved for one request.
+/// Maximum number of hostnames resolved per request.
 const NAMES_MAX: usize = 4;
 
-/// Limits the threads that wait for a name server. A lookup cannot be cancelled.
+/// Limits the number of threads blocked on DNS, since lookups can't be canceled.
 static LOOKUPS: Semaphore = Semaphore::const_new(64);
 
-/// The hosts at which a client may end registrations of other services.
+/// The hosts on which a client may displace other services' registrations.
 #[derive(Debug)]
 pub(crate) enum ClientHosts {
-    /// The client is an operator or a replica, or uses no TLS.
+    /// Any host. Applies to operators, replicas and plaintext clients.
     All,
-    /// The client uses Eureka's API without TLS, in a cluster with TLS.
+    /// No hosts. Applies to plaintext Eureka clients in a TLS cluster.
     None,
-    /// The address from which a service connects, and the names that resolve to it.
+    /// The IP address that a service connects from, and the hostnames that resolve to it.
     Only(IpAddr, Vec<String>),
 }
 
 impl ClientHosts {
-    /// Resolves the host names of `addresses`, if the client needs a proof.
+    /// Returns the client's hosts, resolving the hostnames in `addresses` if the client is a
+    /// service.
     pub(crate) async fn for_client(
         client: &ClientConnection,
         addresses: &[&Address],
@@ -59,7 +60,7 @@ impl ClientHosts {
         let lookups = names.into_iter().take(NAMES_MAX).map(|name| async move {
             match timeout(LOOKUP_TIMEOUT, resolve(name.clone())).await {
                 Ok(Some(resolved)) if resolved.contains(&ip) => Some(name),
-                // A lookup that fails or takes too long proves nothing.
+                // A failed or timed-out lookup leaves the name unverified.
                 _ => None,
             }
         });
@@ -86,7 +87,8 @@ fn host(address: &Address) -> &str {
 async fn resolve(name: String) -> Option<Vec<IpAddr>> {
     let permit = LOOKUPS.acquire().await.ok()?;
     let lookup = spawn_blocking(move || {
-        // The thread holds the permit, because it goes on after a timeout has dropped this future.
+        // The blocking task owns the permit because it keeps running if a timeout drops this
+        // future.
         let _permit = permit;
         let found = (name.as_str(), 0).to_socket_addrs().ok()?;
         Some(found.map(|address| address.ip().to_canonical()).collect())

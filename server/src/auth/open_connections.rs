@@ -1,4 +1,4 @@
-//! The open connections of all listeners, to list their clients and to close them.
+//! Tracks open connections across all listeners so that they can be listed and closed.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -12,21 +12,20 @@ use trimtab_tls::credentials;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::{ClientConnection, REPLICA};
 
-/// How long requests in progress may take after the client had to leave the connection, in seconds.
-/// A replica needs it to send a snapshot.
+/// Grace period for in-flight requests after a client is told to reconnect, long enough for a
+/// replica to finish sending a snapshot.
 const DRAIN_TIMEOUT_SECS: u64 = 60;
 
-/// How long clients without TLS are listed after they disconnected, in seconds. Some scripts run
-/// once a day.
+/// How long plaintext clients stay listed after disconnecting. A full day catches daily scripts.
 const PAST_RETENTION_SECS: u64 = 86_400;
 
-/// Maximum number of disconnected clients that are listed. Beyond it, the oldest is forgotten.
+/// Maximum number of disconnected clients to remember. The oldest is evicted first.
 const PAST_CLIENTS_MAX: usize = 1_000;
 
-/// The address of a client, and what used its connection.
+/// A disconnected client's address and what it used the connection for.
 pub type PastClient = (IpAddr, Vec<String>);
 
-/// Clones share the connections.
+/// A cloneable handle to the set of open connections.
 #[derive(Clone, Debug, Default)]
 pub struct OpenConnections {
     inner: Arc<Inner>,
@@ -36,18 +35,18 @@ pub struct OpenConnections {
 struct Inner {
     next_id: AtomicU64,
     open: Mutex<HashMap<u64, OpenConnection>>,
-    /// Clients without TLS that have disconnected, and when, in seconds since 1970.
+    /// When each past plaintext client disconnected, in Unix seconds.
     past: Mutex<HashMap<PastClient, u64>>,
 }
 
 #[derive(Debug)]
 struct OpenConnection {
     client: Arc<ClientConnection>,
-    /// Dropping it closes the connection.
+    /// Closes the connection when dropped.
     _close: oneshot::Sender<()>,
 }
 
-/// Removes the connection from the list when it is dropped.
+/// A guard that unregisters its connection when dropped.
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) client: Arc<ClientConnection>,
@@ -85,16 +84,16 @@ impl OpenConnections {
             .collect()
     }
 
-    /// Clients that were connected without TLS within the last day, and when they disconnected, in
-    /// seconds since 1970.
+    /// Returns the plaintext clients that disconnected within the last day, with their disconnect
+    /// times in Unix seconds.
     pub fn past_clients(&self) -> HashMap<PastClient, u64> {
         self.past().clone()
     }
 
     fn disconnected(&self, client: &ClientConnection) {
         let uses = client.uses();
-        // The list shows which clients must still move to TLS. Replicas are left out, because they
-        // move when they restart.
+        // The list shows which clients still need to migrate to TLS. Replicas are excluded because
+        // they migrate when they restart.
         let is_listed = uses.iter().any(|purpose| purpose != REPLICA);
         if client.subject != Subject::Plaintext || !is_listed {
             return;
@@ -117,8 +116,8 @@ impl OpenConnections {
             .retain(|_, connection| !matches(&connection.client));
     }
 
-    /// Makes clients leave the connections whose time is over. Closes those that are still open a
-    /// minute later.
+    /// Starts a graceful shutdown of connections that are past their deadline, and closes any that
+    /// are still open a minute later.
     pub fn close_expired(&self, now: u64) {
         self.past()
             .retain(|_, at| now.saturating_sub(*at) < PAST_RETENTION_SECS);
@@ -142,10 +141,10 @@ impl OpenConnections {
 }
 
 impl Entry {
-    /// Returns when the connection must be closed because of its certificate. Call it once.
+    /// Waits until the connection must be closed because of its certificate. Must only be called
+    /// once.
     pub(crate) async fn closed(&mut self) {
-        // Nothing is ever sent. The list closes a connection by dropping the sender, so the error
-        // is the signal.
+        // Nothing is ever sent on this channel. Dropping the sender is the signal to close.
         let _ = (&mut self.closed).await;
     }
 }

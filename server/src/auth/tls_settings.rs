@@ -1,5 +1,4 @@
-//! The TLS settings of a replica, for the connections that it accepts and for those to other
-//! replicas.
+//! TLS settings for inbound connections and for outbound connections to peers.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -13,29 +12,29 @@ use trimtab_tls::{Credentials, Expected, Identity, RoleMapping};
 
 #[derive(Clone, Debug)]
 pub struct TlsSettings {
-    /// The certificate of this replica, and the CAs that it trusts.
+    /// This replica's certificate and trusted CAs.
     pub credentials: Credentials,
-    /// Finds the role of a client by its identity.
+    /// Maps client identities to roles.
     pub roles: RoleMapping,
-    /// Identities that are refused, whatever the registry says.
+    /// Identities that are always rejected, in addition to those revoked in the registry.
     pub revoked: HashSet<Identity>,
-    /// The sources that may ship releases of their own services.
+    /// Sources that may deploy their own services.
     pub deployer_sources: Vec<SourceName>,
     /// How long an expired certificate is still accepted for some requests.
     pub max_grace: Duration,
-    /// Whether connections without TLS are accepted, with all rights. Only while a cluster moves to
-    /// TLS.
+    /// Whether to accept plaintext connections, which have every permission. Only intended for
+    /// migrating a cluster to TLS.
     pub allow_plaintext: bool,
     /// Whether clients without a certificate may read over xDS and HTTP.
     pub allow_anonymous: bool,
 }
 
-/// Opens connections to other replicas. `None`: without TLS.
+/// Connects to other replicas, using plaintext if there are no TLS settings.
 #[derive(Clone, Debug, Default)]
 pub struct Dialer(pub Option<Arc<TlsSettings>>);
 
 impl TlsSettings {
-    /// Refuses these identities and those of the settings. Accepts all others.
+    /// Replaces the revocation list with `identities` plus the statically configured ones.
     pub(crate) fn set_revoked<'a>(&self, identities: impl Iterator<Item = &'a str>) {
         let configured = self.revoked.iter().cloned();
         let revoked = identities.map(Into::into).chain(configured).collect();
@@ -44,8 +43,8 @@ impl TlsSettings {
 }
 
 impl Dialer {
-    /// A channel that connects when it is used. `id` is the replica that must be at the endpoint; 0
-    /// if it is not known.
+    /// Returns a channel that connects lazily. `id` is the replica expected at the endpoint, or
+    /// `ReplicaId::NONE` to accept any replica.
     pub fn channel(&self, endpoint: &Endpoint, id: ReplicaId) -> Channel {
         let Some(tls) = &self.0 else {
             return endpoint.connect_lazy();

@@ -1,4 +1,4 @@
-//! Asks all replicas for the acks of their callers.
+//! Collects caller acks from all replicas.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,15 +18,14 @@ use crate::long_work;
 use crate::raft::transport::Peers;
 use crate::raft::transport::query::QUERY_TIMEOUT;
 
-/// Time that a replica with few callers waits for their acks before it answers with the current
-/// state.
+/// How long a replica waits for outstanding acks before responding with what it has. Replicas with
+/// many callers wait longer.
 pub const ACK_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A list with this many acks or more takes tens of milliseconds to build.
+/// The list size at which building an ack list takes tens of milliseconds.
 const LARGE_LIST_THRESHOLD: usize = 50_000;
 
-/// Each caller has confirmed this revision, so a replica that is asked to wait for it answers at
-/// once.
+/// A revision that every caller has trivially acknowledged, so waiting for it returns immediately.
 const NO_WAIT: u64 = 0;
 
 #[derive(Debug)]
@@ -35,8 +34,8 @@ pub struct AckCollector {
     callers: Arc<ConnectedCallers>,
     poller: Arc<Poller>,
     peers: Peers,
-    /// Held while a long list is built. Building one takes a thread and up to hundreds of
-    /// megabytes, and cannot be cancelled.
+    /// Limits large lists to one at a time. Building one can't be canceled, and ties up a thread
+    /// and up to hundreds of megabytes.
     large_list_lock: tokio::sync::Mutex<()>,
 }
 
@@ -56,12 +55,13 @@ impl AckCollector {
         }
     }
 
-    /// The acks and calls in flight at all replicas.
+    /// Collects acks and in-flight request counts from all replicas.
     pub async fn collect(&self, services: &[ServiceName]) -> ClusterAcks {
         self.collect_when(services, NO_WAIT).await
     }
 
-    /// Collects the acks after each replica has waited as in [`AckCollector::confirmed`].
+    /// Collects acks after each replica has briefly waited for its callers to acknowledge
+    /// `revision`. See [`AckCollector::confirmed`].
     pub async fn collect_when(&self, services: &[ServiceName], revision: u64) -> ClusterAcks {
         let responses = self.query_peers(services, revision, Vec::new());
         let ((), responses) = join(self.confirmed(services, revision), responses).await;
@@ -77,8 +77,8 @@ impl AckCollector {
         long_work::run(is_large, || self.merge(local, responses))
     }
 
-    /// Only the numbers of callers at all replicas. `revisions` has the route revision of each
-    /// service.
+    /// Collects caller counts, without individual acks, from all replicas. `revisions` contains
+    /// each service's route revision.
     pub async fn count(&self, services: &[ServiceName], revisions: Vec<u64>) -> ClusterAcks {
         let responses = self.query_peers(services, NO_WAIT, revisions.clone()).await;
         self.merge(self.local_counts(services, &revisions), responses)
@@ -99,8 +99,9 @@ impl AckCollector {
         let mut removed = self.poller.running_peers();
         let mut responses = self.peers.query_all(QUERY_TIMEOUT, &request).await;
 
-        // A removed replica is not asked, and only the next poll records its callers as lost. Until
-        // then it counts as a replica that did not answer, so that its callers are waited for.
+        // A replica that was just removed is no longer queried, but its callers aren't recorded as
+        // lost until the next poll. Treat it as unresponsive in the meantime, so that commands
+        // still wait for them.
         removed.retain(|replica| responses.iter().all(|(queried, _)| queried != replica));
         responses.extend(removed.into_iter().map(|replica| (replica, None)));
         responses
@@ -122,15 +123,14 @@ impl AckCollector {
         cluster
     }
 
-    /// The acks and calls in flight at this replica.
+    /// Returns this replica's acks and in-flight request counts.
     pub async fn local_acks(&self, services: &[ServiceName]) -> AcksResponse {
         let list = || {
             let now = self.started.elapsed();
             let replica = self.peers.local().id;
 
-            // The losses are read first, so that a caller that returns meanwhile still counts as
-            // absent. In the other order, that caller would count as returned although its ack is
-            // not in the list.
+            // Read the losses before the acks. In the opposite order, a caller that reconnected in
+            // between would count as present even though its ack was missing from the list.
             let response = self.local_losses(services);
             let acks = services
                 .iter()
@@ -158,8 +158,7 @@ impl AckCollector {
         long_work::run(true, list)
     }
 
-    /// The numbers of callers at this replica, and the numbers of callers that confirmed the
-    /// revision of their service.
+    /// Returns each service's local caller count, and how many have acknowledged its revision.
     pub fn local_counts(&self, services: &[ServiceName], revisions: &[u64]) -> AcksResponse {
         let now = self.started.elapsed();
         let response = self.local_losses(services);
@@ -179,7 +178,7 @@ impl AckCollector {
         }
     }
 
-    /// The part of an answer that shows whether callers are missing.
+    /// Builds the response fields used to detect missing callers.
     fn local_losses(&self, services: &[ServiceName]) -> AcksResponse {
         let narrow = |loss: Loss| Loss {
             expected: loss.expected.for_services(services),
@@ -195,15 +194,16 @@ impl AckCollector {
         }
     }
 
-    /// Waits until the callers of this replica have confirmed `revision`. The time limit is
-    /// [`ACK_WAIT_TIMEOUT`], plus more time if there are many callers, because then they delay their
-    /// acks. An answer names each caller, so an early answer would cost more than the update
-    /// itself.
+    /// Waits for this replica's callers to acknowledge `revision`.
+    ///
+    /// Gives up after [`ACK_WAIT_TIMEOUT`] plus an allowance for ack delay, which grows with the
+    /// number of callers. Waiting pays off because a response lists every caller, so a premature
+    /// one costs more than sending the update did.
     pub async fn confirmed(&self, services: &[ServiceName], revision: u64) {
         let mut changes = self.callers.changes();
         let confirmed = async {
             while !self.callers.all_acked(services, revision) {
-                // The channel closes only after `self.callers` was dropped.
+                // The channel only closes when `self.callers` is dropped.
                 if changes.changed().await.is_err() {
                     return;
                 }
@@ -211,7 +211,7 @@ impl AckCollector {
         };
 
         let ack_delay = 2 * ack_after(self.callers.count());
-        // A timeout is no error: the answer then lists the callers that are behind.
+        // Timing out is fine: the response will list the lagging callers.
         let _ = timeout(ACK_WAIT_TIMEOUT + ack_delay, confirmed).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps the numbers of callers in a file. Otherwise a restart of all replicas would forget them.
+//! Persists caller counts so that they survive a full cluster restart.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -19,17 +19,18 @@ use crate::raft::storage::private_files::replace_file;
 
 const CHECKSUM_BYTES: usize = 8;
 
-/// How often the replica checks whether its callers changed.
+/// How often to check whether the counts have changed.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// A replica with very many callers saves them at most this part of the time.
+/// The interval is at least this multiple of the last save's duration, which bounds the cost on
+/// replicas with many callers.
 const SAVE_INTERVAL_FACTOR: u32 = 10;
 
-/// Writes the numbers of callers to the data directory when they change. They are read after a
-/// restart.
+/// Writes the caller counts to the data directory whenever they change.
 pub(super) async fn persist_loop(callers: Arc<Callers>, data_dir: PathBuf) {
     let stop = &callers.cluster.stop;
 
-    // A data directory with this file and without a log counts as damaged.
+    // Wait until the replica has a Raft log. A data directory that contains this file but no log is
+    // considered corrupt.
     let mut status = callers.cluster.raft.status();
     let caught_up = async { status.wait_for(|status| status.caught_up).await.is_ok() };
     if stop.run_until_cancelled(caught_up).await != Some(true) {
@@ -48,7 +49,7 @@ pub(super) async fn persist_loop(callers: Arc<Callers>, data_dir: PathBuf) {
             }
             losses
         };
-        // The write is not cancelled, so it is complete when this task has ended.
+        // Await the write even during shutdown, so that it can't outlive this task.
         written = spawn_blocking(save).await.ok();
 
         let delay = sleep(SAVE_INTERVAL.max(started.elapsed() * SAVE_INTERVAL_FACTOR));
@@ -58,21 +59,21 @@ pub(super) async fn persist_loop(callers: Arc<Callers>, data_dir: PathBuf) {
     }
 }
 
-/// Reads the file. The result is empty if the file is missing or damaged.
+/// Reads the saved counts, returning an empty list if the file is missing or corrupt.
 pub fn read(directory: &Path) -> Vec<Loss> {
     let path = directory.join(CALLERS_FILE);
     let read = fs::read(&path).and_then(|bytes| {
-        decode(&bytes).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "it is damaged"))
+        decode(&bytes).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "file is corrupt"))
     });
     read.unwrap_or_else(|error| {
         if error.kind() != ErrorKind::NotFound {
-            warn!(path = %path.display(), %error, "earlier callers are not known");
+            warn!(path = %path.display(), %error, "failed to read caller counts from the previous run");
         }
         Vec::new()
     })
 }
 
-/// Replaces the file. A failure is only logged: the other replicas have the same numbers.
+/// Replaces the file. Failures are only logged, because the other replicas have the same counts.
 pub fn write(directory: &Path, losses: &[Loss]) {
     let losses = losses.iter().map(Into::into).collect();
     let payload = CallersFile { losses }.encode_to_vec();
@@ -80,7 +81,7 @@ pub fn write(directory: &Path, losses: &[Loss]) {
     bytes.extend(payload);
 
     if let Err(error) = replace_file(&directory.join(CALLERS_FILE), &bytes) {
-        warn!(%error, "cannot save the numbers of callers");
+        warn!(%error, "failed to save caller counts");
     }
 }
 

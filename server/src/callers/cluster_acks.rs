@@ -1,4 +1,4 @@
-//! Merges the acks of all replicas, and decides whether all callers use a revision (pure).
+//! Merges acks from all replicas to determine whether a revision has reached every caller.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,26 +15,25 @@ use crate::callers::counts::CallerCounts;
 use crate::callers::kind;
 use crate::callers::wait_after_loss::{Cause, Loss, ReconnectCheck};
 
-/// The callers of some services, over all replicas.
+/// Cluster-wide caller state for a set of services.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterAcks {
-    /// The acks by service and [`process_key`]. An ack without a caller id has no name either.
+    /// Acks by service and [`process_key`]. Anonymous acks have neither a caller ID nor a name.
     acks: BTreeMap<String, BTreeMap<u64, CallerAck>>,
-    /// The numbers of callers by service, which replace `acks` if only numbers were requested.
-    /// Numbers cannot be merged by process, so a caller that has just changed its replica counts
-    /// twice.
+    /// Caller counts by service, populated instead of `acks` for count-only queries. Counts can't
+    /// be deduplicated, so a caller that has just switched replicas is counted twice.
     counts: BTreeMap<String, CallerCount>,
-    /// The calls in flight by service, group and the id of the caller.
+    /// In-flight requests by service, group and caller ID.
     in_flight: BTreeMap<String, BTreeMap<(String, String), RequestsInFlight>>,
     pub(super) connected: CallerCounts,
     losses: BTreeMap<LossKey, Loss>,
     responded: BTreeSet<ReplicaId>,
     unreachable: BTreeSet<ReplicaId>,
-    /// Members that any replica knows.
+    /// The union of all replicas' member lists.
     members: BTreeSet<ReplicaId>,
 }
 
-/// Reports with the same key are about the same loss.
+/// Deduplicates losses reported by multiple replicas.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct LossKey {
     replica: ReplicaId,
@@ -42,23 +41,23 @@ struct LossKey {
     is_outage: bool,
 }
 
-/// Whether the callers of some services use a revision.
+/// Callers' progress toward acknowledging a revision.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Acks {
     /// Connected callers, each counted once per service.
     pub callers: usize,
-    /// The callers that have not confirmed the revision. Callers with a name come first.
+    /// Callers that haven't acknowledged the revision, with named callers first.
     pub laggards: Vec<CallerAck>,
-    /// Lost callers that are not connected again, as far as their number is known.
+    /// The number of callers known to be lost and not yet reconnected.
     pub absent: u32,
-    /// The reasons why there may be more callers, for operators.
+    /// Human-readable reasons why some callers may be unaccounted for.
     pub reasons_to_wait: Vec<String>,
-    /// The additional time that callers which poll or cache can need to confirm. It is zero if no
-    /// such caller is waited for.
+    /// Extra time that polling or caching callers may need to pick up the change, or zero if none
+    /// are pending.
     pub extra_wait: Duration,
-    /// Replicas that did not answer.
+    /// Replicas that didn't respond.
     pub unreachable: Vec<ReplicaId>,
-    /// The unreachable replicas whose callers are not waited for any more.
+    /// Unreachable replicas whose callers no longer hold up commands.
     pub presumed_dead: Vec<ReplicaId>,
 }
 
@@ -92,8 +91,10 @@ impl ClusterAcks {
         }
     }
 
-    /// Adds a replica that did not answer. The counts in `outage` are dropped, because the answers
-    /// of the replicas have the counts for the requested services.
+    /// Records a replica that didn't respond.
+    ///
+    /// Discards the counts in `outage`, because the other responses already include them, filtered
+    /// to the requested services.
     pub fn add_outage(&mut self, outage: Loss) {
         self.unreachable.insert(outage.replica);
         self.add_loss(Loss {
@@ -102,7 +103,7 @@ impl ClusterAcks {
         });
     }
 
-    /// If several replicas report a loss, the latest time and the highest counts apply.
+    /// Adds a loss. Duplicate reports keep the most recent time and the highest counts.
     pub(super) fn add_loss(&mut self, loss: Loss) {
         let key = LossKey {
             replica: loss.replica,
@@ -114,7 +115,7 @@ impl ClusterAcks {
         known.expected.merge_max(&loss.expected);
     }
 
-    /// If two replicas report a caller, the newest revision counts.
+    /// Adds an ack, keeping the highest revision if multiple replicas report the same caller.
     pub fn add_ack(&mut self, ack: CallerAck) {
         let callers = self.acks.entry(ack.service.clone()).or_default();
         let process = process_key(&ack.caller_id, ack.secret);
@@ -126,12 +127,12 @@ impl ClusterAcks {
         }
     }
 
-    /// If two replicas report a caller, the higher number counts.
+    /// Adds an in-flight count, keeping the highest if multiple replicas report the same caller.
     pub fn add_in_flight(&mut self, in_flight: RequestsInFlight) {
         let callers = self.in_flight.entry(in_flight.service.clone()).or_default();
         let key = (in_flight.group.clone(), in_flight.caller_id.clone());
         match callers.get_mut(&key) {
-            // An entry without an id stands for many callers, so such entries are added up.
+            // Entries without an ID aggregate many callers, so sum them instead.
             Some(others) if in_flight.caller_id.is_empty() => {
                 others.requests = others.requests.saturating_add(in_flight.requests);
             }
@@ -152,8 +153,7 @@ impl ClusterAcks {
         callers.flat_map(BTreeMap::values)
     }
 
-    /// Names of callers with calls in flight to a group, and their numbers of calls, the highest
-    /// first.
+    /// Returns each caller's name and in-flight request count for a group, busiest first.
     pub fn in_flight(&self, service: &ServiceName, group: &GroupName) -> Vec<(&str, u64)> {
         let callers = self
             .in_flight
@@ -162,8 +162,8 @@ impl ClusterAcks {
             .flat_map(BTreeMap::values)
             .filter(|caller| caller.group == group.as_str());
 
-        // Load reports usually have the long calls too, so the entry for long calls counts only if
-        // it is the only entry. Otherwise the same calls would count twice.
+        // Load reports usually include long-running requests too. To avoid double counting, only
+        // use the separate long-request entry when there are no others.
         let is_alone = callers.clone().count() == 1;
         let mut callers: Vec<(&str, u64)> = callers
             .filter(|caller| is_alone || caller.caller_id != LONG_REQUESTS_ID)
@@ -173,15 +173,16 @@ impl ClusterAcks {
         callers
     }
 
-    /// Whether no call to a group is in flight, and all callers are known.
+    /// Returns whether the group has no in-flight requests and every caller is accounted for.
     pub fn is_idle(&self, service: &ServiceName, group: &GroupName) -> bool {
-        // Revision 1 asks for any ack at all. A caller without an ack has not reported its calls
-        // either, so it may have calls in flight.
+        // Any ack satisfies revision 1. A caller that hasn't acked yet hasn't sent a load report
+        // either, so it may have requests in flight.
         let reported = self.acks(std::slice::from_ref(service), 1);
         reported.complete() && self.in_flight(service, group).is_empty()
     }
 
-    /// The acks of `services`. The reasons to wait are about all services that were requested.
+    /// Returns the ack progress for `services`. `reasons_to_wait` covers every service in the
+    /// original query, not just these.
     pub fn acks(&self, services: &[ServiceName], revision: u64) -> Acks {
         self.acks_by(ReconnectCheck::ByCount, services, revision)
     }
@@ -207,8 +208,8 @@ impl ClusterAcks {
             .map(|ack| kind::confirms_within(kind::profile(ack)));
         let mut extra_wait = delays.max().unwrap_or_default();
         for loss in self.losses.values() {
-            // Some replica cannot reach this one, but it has answered here. That answer has its
-            // callers and losses, so the outage is no reason to wait.
+            // Ignore an outage reported by a peer if the replica responded to this query, since its
+            // response already accounts for its callers and losses.
             if loss.is_outage && self.responded.contains(&loss.replica) {
                 continue;
             }
@@ -242,16 +243,16 @@ impl ClusterAcks {
 }
 
 impl Acks {
-    /// Stops counting the links that have not confirmed, because a fault in another region must not
-    /// stop changes in this one. Returns a warning for each of them.
+    /// Stops waiting for lagging links and returns a warning for each, so that a failure in another
+    /// region can't block changes in this one.
     pub(crate) fn drop_lagging_links(&mut self) -> Vec<String> {
         let warnings: Vec<String> = self
             .laggards
             .extract_if(.., |caller| kind::profile(caller).is_link)
             .map(|link| {
                 format!(
-                    "the link {} has not confirmed the change: callers in its region may still use \
-                     the earlier instances of {}",
+                    "link {} has not confirmed the change: callers in its region may still be \
+                     using the old {} instances",
                     link.name, link.service
                 )
             })
@@ -268,10 +269,10 @@ impl Acks {
         self.callers - self.laggards.len()
     }
 
-    /// Warnings that delay no command.
+    /// Returns warnings that don't block the command.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let replicas = self.presumed_dead.iter();
-        replicas.map(|id| format!("replica {id} does not answer: its callers are not counted"))
+        replicas.map(|id| format!("replica {id} is not responding: its callers are not counted"))
     }
 }
 

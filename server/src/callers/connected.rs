@@ -1,4 +1,8 @@
-//! The callers that are connected to this replica, and the revisions that they acknowledged.
+//! Tracks this replica's connected callers and the revisions they've acknowledged.
+//!
+//! Streams register their subscriptions, acks and in-flight requests here. When a stream breaks,
+//! its caller is retained for a grace period, because it may still be routing with its last view.
+//! Adapters supply callers that have no stream through `polling`.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -25,20 +29,22 @@ pub mod acked_revisions;
 pub mod in_flight;
 pub mod polling;
 
-/// How long a caller still counts after its stream broke. The process of the caller may still run
-/// and use its last view. Clients are connected to another replica within 2 seconds.
+/// How long a caller is retained after its stream breaks, since it may still be using its last
+/// view. Clients reconnect to another replica within 2 seconds.
 pub const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 
-/// Maximum number of callers of a service that are listed with id and name: those with the lowest
-/// revisions. A service can have 100,000.
+/// Maximum callers per service to list by ID and name, since a service can have 100,000. The
+/// callers furthest behind take priority.
 const NAMED_MAX: usize = 1_000;
 
-/// Maximum number of entries that are kept for the broken streams of one identity. An entry is a
-/// subscription, or a group with calls in flight. The limit is per identity, so that one client can
-/// neither fill the memory, nor hide a caller of another identity that changes its replica.
+/// Maximum entries (subscriptions and groups with in-flight requests) retained for one identity's
+/// broken streams.
+///
+/// The limit bounds memory. It's per identity so that one client can't crowd out another's callers
+/// while they switch replicas.
 const BROKEN_MAX: usize = 100_000;
 
-/// The secret of the callers of adapters, which send none.
+/// The placeholder secret for adapter callers, which don't send one.
 const NO_SECRET: u64 = 0;
 
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -46,15 +52,15 @@ pub struct ConnectionId(u64);
 
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct CallerStats {
-    /// Numbers of callers, by [`CallerKind::protocol`].
+    /// Caller counts by [`CallerKind::protocol`].
     pub by_protocol: BTreeMap<&'static str, u64>,
-    /// Callers that refused the last update.
+    /// Callers that rejected their last update.
     pub nacking: u64,
-    /// Number of refused updates since the start.
+    /// Total updates rejected since startup.
     pub nacks: u64,
 }
 
-/// How a caller follows routes.
+/// The streaming protocol over which a caller receives routes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Protocol {
     Watch,
@@ -66,42 +72,42 @@ pub struct ConnectedCallers {
     table: Mutex<Table>,
     polling: RwLock<Vec<Arc<dyn PollingCallers>>>,
     changed: watch::Sender<u64>,
-    /// For each [`Protocol`], whether a caller was refused since [`ConnectedCallers::take_shed`].
+    /// Per [`Protocol`], whether a caller was shed since the last [`ConnectedCallers::take_shed`].
     shed: [AtomicBool; 2],
 }
 
 #[derive(Debug, Default)]
 struct Table {
     next_connection: u64,
-    /// The subscriptions of `callers`.
+    /// Subscription counts for `callers`.
     counts: CallerCounts,
-    /// Increases with each change of `counts`.
+    /// Incremented whenever `counts` changes.
     counts_version: u64,
     callers: HashMap<ConnectionId, Caller>,
-    /// Callers that report their calls on a second stream.
+    /// Load report streams, for callers that report separately from their watch stream.
     reporters: HashMap<ConnectionId, Caller>,
-    /// Callers whose streams broke.
+    /// Callers whose streams recently broke.
     broken: HashMap<ConnectionId, Caller>,
-    /// The streams of the callers in `broken`, in the order in which they broke.
+    /// The expiry queue for `broken`, oldest first.
     broken_streams: VecDeque<BrokenStream>,
-    /// No caller in `broken` is forgotten before this time.
+    /// Nothing in `broken` expires before this time.
     retain_broken_until: Duration,
     /// The sum of [`Caller::entries`] in `broken`, by identity.
     broken_entries: HashMap<Option<Identity>, usize>,
-    /// The acknowledged revisions of `callers` and `broken`.
+    /// An index of the revisions acknowledged by `callers` and `broken`.
     acked: AckedRevisions,
-    /// The callers with calls in flight to each service.
+    /// An index of callers with in-flight requests, by service.
     with_in_flight: BTreeSet<(ServiceName, ConnectionId)>,
-    /// The long calls to each group that an Envoy has exported last, and when.
+    /// Each group's long-running request count from the latest Envoy export, and when it arrived.
     long_requests: BTreeMap<ServiceName, BTreeMap<GroupName, (u64, Duration)>>,
-    /// The callers that have ever rejected an update. This set is small, so `count_of` searches it
-    /// instead of all callers.
+    /// Callers that have ever rejected an update, so that `count_of` doesn't need to scan all
+    /// callers.
     nacking_connections: BTreeSet<ConnectionId>,
-    /// Number of refused updates since the start.
+    /// Total updates rejected since startup.
     nacks: u64,
 }
 
-/// The newest ack of one process, which can have several streams.
+/// A process's latest ack across all of its streams.
 struct ProcessAck<'a> {
     /// The result of [`process_key`].
     key: u64,
@@ -113,7 +119,7 @@ struct ProcessAck<'a> {
 struct BrokenStream {
     broke_at: Duration,
     connection: ConnectionId,
-    /// The identity of the client that had opened the stream.
+    /// The identity that opened the stream.
     identity: Option<Identity>,
 }
 
@@ -124,15 +130,15 @@ impl Table {
         connection
     }
 
-    /// A caller whose stream is open, or broke a moment ago.
+    /// Looks up a caller whose stream is open or recently broke.
     fn caller(&self, connection: ConnectionId) -> Option<&Caller> {
         [&self.callers, &self.reporters, &self.broken]
             .into_iter()
             .find_map(|callers| callers.get(&connection))
     }
 
-    /// Forgets the callers whose streams broke at least [`RECONNECT_GRACE`] ago, unless
-    /// `retain_broken_until` is still ahead.
+    /// Removes callers whose streams broke at least [`RECONNECT_GRACE`] ago. Does nothing before
+    /// `retain_broken_until`.
     fn prune_broken(&mut self, now: Duration) {
         while let Some(oldest) = self.broken_streams.front()
             && now.saturating_sub(oldest.broke_at) >= RECONNECT_GRACE
@@ -154,7 +160,7 @@ impl Table {
         }
     }
 
-    /// Removes the acks, the rejections and the calls in flight of a caller from the indexes.
+    /// Removes a caller from the ack, nack and in-flight indexes.
     fn forget(&mut self, connection: ConnectionId, caller: &Caller) {
         self.nacking_connections.remove(&connection);
         for (service, revision) in &caller.confirmed {
@@ -165,7 +171,7 @@ impl Table {
         }
     }
 
-    /// Removes a caller whose stream has ended from `callers`.
+    /// Removes a caller from `callers` and decrements its subscription counts.
     fn close(&mut self, connection: ConnectionId) -> Option<Caller> {
         let caller = self.callers.remove(&connection)?;
         for service in caller.confirmed.keys() {
@@ -181,16 +187,16 @@ impl Table {
 #[derive(Debug)]
 struct Caller {
     id: String,
-    /// The secret of `trimtab.v1.Hello`. Only streams with the same id and secret belong to one
-    /// process.
+    /// The secret from `trimtab.v1.Hello`. Streams belong to the same process only if both the ID
+    /// and the secret match.
     secret: u64,
     name: String,
     kind: CallerKind,
     zone: Box<str>,
     part_of: Option<CallerService>,
-    /// The acknowledged revision of each subscribed service. It is 0 before the first ack.
+    /// The acknowledged revision for each subscribed service, or 0 before the first ack.
     confirmed: HashMap<ServiceName, u64>,
-    /// The reason for each service whose last update the caller has refused.
+    /// Why the caller rejected its last update, by service.
     nacks: HashMap<ServiceName, String>,
     in_flight: RequestsByGroup,
 }
@@ -210,7 +216,7 @@ impl Caller {
         }
     }
 
-    /// The size of this caller, as it counts towards [`BROKEN_MAX`].
+    /// Returns how many entries this caller contributes toward [`BROKEN_MAX`].
     fn entries(&self) -> usize {
         self.confirmed.len() + self.in_flight.len()
     }
@@ -254,21 +260,21 @@ impl Default for ConnectedCallers {
 }
 
 impl ConnectedCallers {
-    /// Changes when a caller comes or goes, and when the lowest acknowledged revision of a service
-    /// changes.
+    /// Returns a receiver that's notified when subscriptions change or a service's lowest
+    /// acknowledged revision advances.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// A caller of an adapter has connected.
+    /// Registers a caller that connected through an adapter.
     pub fn connect(&self, caller_id: String, name: String, kind: CallerKind) -> ConnectionId {
         self.open(Caller::new(caller_id, NO_SECRET, name, kind))
     }
 
-    /// A client with the client crate opened a watch stream.
+    /// Registers a caller that uses the client crate.
     pub fn connect_client(&self, caller_id: String, secret: u64, name: String) -> ConnectionId {
-        // The secret is raised above `NO_SECRET`. Otherwise the client could pass for a caller of
-        // an adapter: see `process_key`.
+        // Never let a client use `NO_SECRET`, which would let it impersonate an adapter caller. See
+        // `process_key`.
         self.open(Caller::new(
             caller_id,
             secret.max(1),
@@ -277,14 +283,14 @@ impl ConnectedCallers {
         ))
     }
 
-    /// Marks a caller as a link, for which changes wait only a short time.
+    /// Marks a caller as a link. Changes only wait briefly for links.
     pub fn mark_as_link(&self, connection: ConnectionId) {
         if let Some(caller) = self.lock().callers.get_mut(&connection) {
             caller.kind = CallerKind::link();
         }
     }
 
-    /// Sets the zone and the release that a caller has declared. They are only shown to operators.
+    /// Records a caller's self-reported zone and release, for display only.
     pub fn set_details(
         &self,
         connection: ConnectionId,
@@ -304,13 +310,13 @@ impl ConnectedCallers {
         connection
     }
 
-    /// Returns an id for a stream that only reads views. Such a stream does not count as a caller.
+    /// Allocates an ID for an observer, which receives views but doesn't count as a caller.
     pub fn connect_observer(&self) -> ConnectionId {
         self.lock().next_connection()
     }
 
-    /// Number of callers of a service, and number of callers that confirmed `revision`. A caller
-    /// whose stream broke counts for [`RECONNECT_GRACE`].
+    /// Counts a service's callers and how many have acknowledged `revision`. Disconnected callers
+    /// are included for [`RECONNECT_GRACE`].
     pub fn count_of(&self, now: Duration, service: &ServiceName, revision: u64) -> CallerCount {
         let mut table = self.lock();
         table.prune_broken(now);
@@ -321,8 +327,8 @@ impl ConnectedCallers {
             .callers(service)
             .take_while(|(acked, _)| *acked < revision);
         for (acked, connection) in lagging {
-            // Only callers with an open stream count as behind. A caller whose stream broke may
-            // have confirmed the revision at another replica.
+            // Don't report disconnected callers as lagging, since they may have acknowledged the
+            // revision on another replica.
             if let Some(caller) = table.callers.get(&connection) {
                 let profile = caller.kind.profile.unwrap_or_default();
                 count.add_lagging(profile.confirms_within_seconds, acked);
@@ -351,8 +357,8 @@ impl ConnectedCallers {
         self.notify();
     }
 
-    /// Records that a stream broke. The caller still counts for [`RECONNECT_GRACE`], unless its
-    /// identity has reached the limit for broken streams.
+    /// Records that a stream broke. The caller is retained for [`RECONNECT_GRACE`], unless its
+    /// identity already has too many broken streams.
     pub fn mark_broken(
         &self,
         now: Duration,
@@ -390,23 +396,26 @@ impl ConnectedCallers {
         self.notify();
     }
 
-    /// Keeps the callers with broken streams for longer. Call this when this replica has lost its
-    /// leader, or has just found one again. Callers that have left the replica for that reason may
-    /// have to try all replicas, so they get as much time as the callers of a lost replica.
+    /// Extends the grace period for broken streams. Call this when the replica loses or regains its
+    /// leader.
+    ///
+    /// Callers that leave a leaderless replica may have to try every other one, so they get as long
+    /// to reconnect as if the replica had failed.
     pub fn expect_reconnects(&self, now: Duration) {
         let mut table = self.lock();
         table.prune_broken(now);
         table.retain_broken_until = now + CLIENT_RECONNECT_WINDOW;
     }
 
-    /// The replica refused or closed a stream of a caller, because it is overloaded. Commands then
-    /// wait for callers as after the loss of a replica. Call this method for each refused retry
-    /// too.
+    /// Records that a caller's stream was rejected or closed because of overload.
+    ///
+    /// Commands then wait for callers to reconnect, as they do after a replica failure. Call this
+    /// for every rejected retry too.
     pub fn record_shed(&self, protocol: Protocol) {
         self.shed[protocol as usize].store(true, Ordering::Release);
     }
 
-    /// Whether [`ConnectedCallers::record_shed`] was called since the last call of this method.
+    /// Returns and clears the flag set by [`ConnectedCallers::record_shed`].
     pub fn take_shed(&self, protocol: Protocol) -> bool {
         self.shed[protocol as usize].swap(false, Ordering::AcqRel)
     }
@@ -444,8 +453,7 @@ impl ConnectedCallers {
         self.notify();
     }
 
-    /// The caller uses `revision` of a service. Older revisions, and services without a
-    /// subscription, are ignored.
+    /// Records a caller's ack. Ignores older revisions and services that it isn't subscribed to.
     pub fn confirm(&self, connection: ConnectionId, service: &ServiceName, revision: u64) {
         let table = &mut *self.lock();
         if let Some(caller) = table.callers.get_mut(&connection)
@@ -464,16 +472,16 @@ impl ConnectedCallers {
                 "ack received"
             );
 
-            // A wait can end only when the lowest acknowledged revision of the service changes, so
-            // other acks wake no waiting task.
+            // Waiters only care about the service's lowest acknowledged revision, so don't wake
+            // them for other acks.
             if table.acked.advance(service, connection, before, revision) {
                 self.notify();
             }
         }
     }
 
-    /// The caller refused an update of a service and keeps its last view. Ignored without a
-    /// subscription.
+    /// Records that a caller rejected an update and kept its previous view. Ignored if it isn't
+    /// subscribed to the service.
     pub fn record_nack(&self, connection: ConnectionId, service: &ServiceName, reason: String) {
         let table = &mut *self.lock();
         if let Some(caller) = table.callers.get_mut(&connection)
@@ -485,8 +493,9 @@ impl ConnectedCallers {
         }
     }
 
-    /// Whether all callers of these services have confirmed `revision`, on each of their streams.
-    /// [`ConnectedCallers::service_acks`] counts a caller with two streams once.
+    /// Returns whether every stream subscribed to `services` has acknowledged `revision`.
+    ///
+    /// Unlike [`ConnectedCallers::service_acks`], this doesn't merge streams from the same caller.
     pub fn all_acked(&self, services: &[ServiceName], revision: u64) -> bool {
         let table = self.lock();
         let mut lowest = services
@@ -495,14 +504,15 @@ impl ConnectedCallers {
         lowest.all(|lowest| lowest >= revision)
     }
 
-    /// The ack of each caller of a service. A caller with two streams counts once.
+    /// Returns the latest ack from each of a service's callers, merging streams from the same
+    /// caller.
     pub fn service_acks(&self, now: Duration, service: &ServiceName) -> Vec<CallerAck> {
         let polling = self.polling_acks(service);
         let mut table = self.lock();
         table.prune_broken(now);
 
         let mut newest: HashMap<u64, ProcessAck<'_>> = HashMap::new();
-        // The revisions come in ascending order, so the newest ack of each process stays.
+        // Revisions are in ascending order, so each process's latest ack wins.
         for (revision, connection) in table.acked.callers(service) {
             if let Some(caller) = table.caller(connection) {
                 let key = process_key(&caller.id, caller.secret);
@@ -517,8 +527,7 @@ impl ConnectedCallers {
             }
         }
 
-        // The callers with the lowest revisions are moved to the front, because only the first
-        // `NAMED_MAX` are named.
+        // Only the first `NAMED_MAX` callers are named, so put those furthest behind first.
         let mut acks: Vec<ProcessAck<'_>> = newest.into_values().collect();
         if acks.len() > NAMED_MAX {
             acks.select_nth_unstable_by_key(NAMED_MAX, |ack| ack.revision);
@@ -530,8 +539,8 @@ impl ConnectedCallers {
                 if index < NAMED_MAX {
                     ack.caller.named_ack(service, ack.revision)
                 } else {
-                    // An ack without an id carries the key of its process as the secret, so that
-                    // it can still be merged with the acks from other replicas.
+                    // Anonymous acks carry the process key in `secret`, so that they can still be
+                    // deduplicated across replicas.
                     CallerAck {
                         secret: ack.key,
                         ..ack.caller.unnamed_ack(service, ack.revision)
@@ -567,7 +576,7 @@ impl ConnectedCallers {
         self.lock().callers.len()
     }
 
-    /// The numbers of connected callers, with a version that increases when they change.
+    /// Returns the caller counts, with a version that increments whenever they change.
     pub fn counts(&self) -> (u64, CallerCounts) {
         let table = self.lock();
         (table.counts_version, table.counts.clone())
@@ -583,12 +592,12 @@ impl ConnectedCallers {
     }
 }
 
-/// Identifies a process on all replicas: a hash of its id and secret. Without an id, the secret is
-/// the hash.
+/// Hashes a caller's ID and secret into a key that identifies its process across replicas. If the
+/// ID is empty, `secret` is already the key.
 ///
-/// The callers of adapters have no secret, so their hash can be computed. Their hash is always odd,
-/// and the hash of other callers is even. Otherwise a client could choose its own secret so that it
-/// has the hash of such a caller, and acknowledge for it.
+/// Adapter callers have no secret, so their keys are predictable. Those keys are always odd and all
+/// others are even, which stops a client from choosing a colliding secret and acking on an adapter
+/// caller's behalf.
 pub(super) fn process_key(caller_id: &str, secret: u64) -> u64 {
     let id = trimtab_proto::checksum(caller_id.as_bytes());
     match (caller_id, secret) {

@@ -1,4 +1,4 @@
-//! Numbers of callers by service and origin. Replicas exchange these, and no ids.
+//! Caller counts by service and origin, which replicas exchange instead of caller IDs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,21 +7,20 @@ use imbl::OrdMap;
 use trimtab_proto::internal::v1::{OriginCounts, Reconnects};
 use trimtab_registry::name::ServiceName;
 
-/// How a caller returns after the loss of its replica, and what stays the same then.
+/// Classifies callers by how they reconnect, using only attributes that survive a reconnect.
 #[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Origin {
-    /// The caller looks for another replica at once, as the client crate does.
+    /// Fails over immediately, as the client crate does.
     #[default]
     Immediately,
-    /// The caller waits longer after each attempt. The text has its node id, its program and its
-    /// host. Several processes can have the same text.
+    /// Reconnects with increasing backoff. The string contains the caller's node ID, client
+    /// software and host, and may be shared by several processes.
     WithBackoff(Arc<str>),
-    /// The caller asks another replica at its next poll, and cannot be told from a new caller
-    /// there.
+    /// Fails over on its next poll, at which point it's indistinguishable from a new caller.
     AtNextPoll { kind: Arc<str>, within_seconds: u32 },
 }
 
-/// Numbers of open streams. A clone shares its memory.
+/// Caller counts by service and origin. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CallerCounts(OrdMap<(ServiceName, Origin), u32>);
 
@@ -53,7 +52,7 @@ impl CallerCounts {
         }
     }
 
-    /// The counts of some services.
+    /// Returns the counts for `services` only.
     pub fn for_services(&self, services: &[ServiceName]) -> CallerCounts {
         let entries = services.iter().flat_map(|service| {
             let from = self.0.range((service.clone(), Origin::default())..);
@@ -98,7 +97,7 @@ impl CallerCounts {
         origins.into_iter().map(message).collect()
     }
 
-    /// Parses the counts of another replica. Services with an invalid name are ignored.
+    /// Parses another replica's counts, skipping invalid service names.
     pub fn from_messages(messages: Vec<OriginCounts>) -> CallerCounts {
         let mut counts = CallerCounts::default();
         for message in messages {

@@ -1,4 +1,4 @@
-//! Finds the release that runs on a host, for callers that are known only by their IP address.
+//! Maps hosts to releases, to identify callers that are only known by IP address.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,15 +10,15 @@ use tokio::time::Instant;
 use trimtab_registry::name::CallerService;
 use trimtab_registry::state::Registry;
 
-/// The index is built again after this time, or after so many times the duration of its last build.
+/// The index is cached for this long, or `CACHE_TTL_FACTOR` times its build time if that's longer.
 const CACHE_TTL_MIN: Duration = Duration::from_secs(2);
 const CACHE_TTL_FACTOR: u32 = 100;
 
-/// The release of each host. `None`: the host has instances of several releases.
+/// The release running on each host, or `None` if the host runs several.
 #[derive(Debug, Default)]
 pub(crate) struct Hosts(HashMap<IpAddr, Option<CallerService>>);
 
-/// Keeps a recent index. Only a replica that needs one builds it.
+/// A lazily built, periodically expiring host index.
 #[derive(Debug, Default)]
 pub(crate) struct HostsCache(Mutex<Option<(Instant, Arc<Hosts>)>>);
 
@@ -43,7 +43,7 @@ impl Hosts {
         Hosts(hosts)
     }
 
-    /// The release on this host, if it is the only one there.
+    /// Returns the release running on `host`, if there's exactly one.
     pub(crate) fn release_at(&self, host: IpAddr) -> Option<CallerService> {
         self.0.get(&host.to_canonical())?.clone()
     }

@@ -1,4 +1,5 @@
-//! What an adapter says about its callers. No other part asks which adapter a caller uses.
+//! Describes caller behavior, so that other components never need to know which adapter a caller
+//! uses.
 
 use std::time::Duration;
 
@@ -7,22 +8,22 @@ use trimtab_proto::v1::CallerProfile;
 
 use crate::callers::counts::Origin;
 
-/// The properties that callers with the same program share.
+/// Properties shared by callers that run the same client software.
 #[derive(Clone, Debug)]
 pub struct CallerKind {
-    /// The program and its version, such as `envoy 1.40.0`. It is only shown, and is empty for the
-    /// client crate.
+    /// The client's name and version for display, such as `envoy 1.40.0`. Empty for the client
+    /// crate.
     pub name: String,
-    /// The value of the label `protocol` in metrics.
+    /// The `protocol` label value in metrics.
     pub protocol: &'static str,
-    /// `None` for the client crate.
+    /// The caller's capabilities and timing, or `None` for the client crate.
     pub profile: Option<CallerProfile>,
-    /// How it returns after the loss of its replica.
+    /// How the caller reconnects after losing its replica.
     pub origin: Origin,
 }
 
 impl CallerKind {
-    /// A caller with the client crate.
+    /// Returns the kind for callers that use the client crate.
     pub fn client() -> CallerKind {
         CallerKind {
             name: String::new(),
@@ -32,7 +33,7 @@ impl CallerKind {
         }
     }
 
-    /// A link, in the registry from which it imports.
+    /// Returns the kind for a link, as seen by the registry that it imports from.
     pub fn link() -> CallerKind {
         let profile = CallerProfile {
             is_link: true,
@@ -46,12 +47,13 @@ impl CallerKind {
     }
 }
 
-/// The profile of the caller that has sent an ack.
+/// Returns the profile of the caller that sent `ack`.
 pub fn profile(ack: &CallerAck) -> CallerProfile {
     ack.profile.unwrap_or_default()
 }
 
-/// The time within which a caller that polls or caches confirms a change. Zero for all others.
+/// Returns how long a polling or caching caller may take to pick up a change, or zero for other
+/// callers.
 pub fn confirms_within(profile: CallerProfile) -> Duration {
     Duration::from_secs(profile.confirms_within_seconds.into())
 }

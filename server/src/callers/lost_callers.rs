@@ -1,4 +1,9 @@
-//! Finds out from the polls of all replicas when callers were lost, and how many (pure).
+//! Determines from replica polls when callers lost their connections, and how many.
+//!
+//! A *loss* is any event that disconnects callers, such as a restart or load shedding. An *outage*
+//! is a loss whose replica is still unreachable. Each loss records the cluster-wide caller counts
+//! from just before it, and starts a timer for those callers to reconnect. This module performs no
+//! I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,28 +13,27 @@ use trimtab_registry::replica::ReplicaId;
 use crate::callers::counts::CallerCounts;
 use crate::callers::wait_after_loss::{CLIENT_RECONNECT_WINDOW, Cause, Loss};
 
-/// The result of one poll of a replica.
+/// The result of polling a replica.
 #[derive(Clone, Debug)]
 pub enum PollResult {
-    /// The replica has answered. `run` changes when the replica restarts.
+    /// The replica responded. `run` changes whenever it restarts.
     Running { run: u64, counts: CallerCounts },
-    /// The replica is stopping, or its machine refuses connections. Its callers notice that at
-    /// once.
+    /// The replica is shutting down or its host refuses connections, which its callers notice
+    /// immediately.
     Stopped,
-    /// The replica does not answer: it may hang, or be cut off. Its callers may still wait for it.
+    /// The replica is hung or partitioned, which its callers may not have noticed yet.
     Unresponsive,
 }
 
-/// The callers of all replicas, and the recent losses. A clone costs little.
+/// Every replica's caller counts, plus recent losses. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct LostCallers {
     local_id: ReplicaId,
-    /// The replicas that answered the last poll, including this one.
+    /// Replicas that responded to the last poll, including this one.
     running: BTreeMap<ReplicaId, RunningReplica>,
-    /// The members that did not answer.
+    /// Members that are stopped or unresponsive.
     outages: BTreeMap<ReplicaId, Outage>,
-    /// The losses that are not outages, by replica and cause. Losses with the same replica and
-    /// cause are merged, which bounds their number.
+    /// Losses other than outages, merged by replica and cause to bound their number.
     losses: BTreeMap<(ReplicaId, Cause), ExpectedCallers>,
 }
 
@@ -41,13 +45,13 @@ struct RunningReplica {
 
 #[derive(Clone, Debug)]
 struct Outage {
-    /// The run that answered last, if any.
+    /// The run ID from the replica's last response, if any.
     run: Option<u64>,
     cause: Cause,
     expected: ExpectedCallers,
 }
 
-/// Callers that must return.
+/// Callers that are expected to reconnect.
 #[derive(Clone, Debug, Default)]
 struct ExpectedCallers {
     since: Duration,
@@ -67,7 +71,7 @@ impl ExpectedCallers {
 }
 
 impl LostCallers {
-    /// The state of the new replica `local_id`.
+    /// Creates the state for a brand-new replica.
     pub fn new(local_id: ReplicaId) -> LostCallers {
         LostCallers {
             local_id,
@@ -77,8 +81,8 @@ impl LostCallers {
         }
     }
 
-    /// The state after a restart. `persisted` is from [`LostCallers::losses_to_persist`]. The ages of the kept
-    /// losses begin again at zero.
+    /// Restores the state saved by [`LostCallers::losses_to_persist`], restarting every loss's
+    /// timer.
     pub fn after_restart(local_id: ReplicaId, persisted: Vec<Loss>) -> LostCallers {
         let mut lost = LostCallers::new(local_id);
         lost.record(
@@ -106,11 +110,11 @@ impl LostCallers {
         lost
     }
 
-    /// Takes the answers of all members, also of this replica.
+    /// Applies a round of poll results, which must cover every member including this replica.
     ///
-    /// `quorum` has the members that take part in consensus. Such a member may have callers
-    /// although it does not answer this replica. If `quorum` is empty, lost callers have no replica
-    /// to return to, so their time to return does not run.
+    /// `quorum` lists the members participating in consensus, which may still be serving callers
+    /// even if this replica can't reach them. While it's empty, lost callers have nowhere to
+    /// reconnect, so their timers keep resetting.
     pub fn update(
         &mut self,
         now: Duration,
@@ -139,7 +143,7 @@ impl LostCallers {
         self.running = running.collect();
     }
 
-    /// Ends the outages of replicas that answer again or were removed, and updates the others.
+    /// Ends the outages of recovered or removed replicas, and updates the rest.
     fn update_outages(
         &mut self,
         now: Duration,
@@ -148,11 +152,11 @@ impl LostCallers {
     ) {
         for (replica, mut outage) in std::mem::take(&mut self.outages) {
             match results.get(&replica) {
-                // The same process answers again. It reports its callers and losses itself, so the
-                // outage is dropped.
+                // The same process recovered and reports its own callers and losses again, so drop
+                // the outage.
                 Some(PollResult::Running { run, .. })
                     if outage.run.is_none_or(|old| old == *run) => {}
-                // The replica has restarted, so the callers of its earlier run are lost.
+                // The replica restarted, which disconnected its callers.
                 Some(PollResult::Running { .. }) => {
                     self.record(now, replica, Cause::Stopped, &outage.expected.counts);
                 }
@@ -167,8 +171,8 @@ impl LostCallers {
                     if has_ended {
                         outage.cause = Cause::Stopped;
                     }
-                    // The time to return begins again if the callers notice the loss only now, have
-                    // no replica to return to, or may still be served by that replica.
+                    // Restart the reconnect timer if the callers have only just noticed the loss,
+                    // have nowhere to reconnect, or may still be served by that replica.
                     if has_ended || quorum.is_empty() || quorum.contains(&replica) {
                         outage.expected.since = now;
                     }
@@ -178,7 +182,7 @@ impl LostCallers {
         }
     }
 
-    /// Begins an outage for each replica whose last run does not answer.
+    /// Starts an outage for each replica that has stopped responding, restarted or been removed.
     fn find_outages(&mut self, now: Duration, results: &BTreeMap<ReplicaId, PollResult>) {
         let replicas: BTreeSet<ReplicaId> =
             results.keys().chain(self.running.keys()).copied().collect();
@@ -196,8 +200,8 @@ impl LostCallers {
             let counts = before.map(|before| self.cluster_totals(replica, &before.counts));
             let outage = Outage {
                 run,
-                // A replica without an entry in `results` was removed from the cluster. It ends its
-                // streams itself, so it counts as stopped.
+                // A replica missing from `results` was removed from the cluster. It closes its own
+                // streams, so treat it as stopped.
                 cause: if results.contains_key(&replica) {
                     Cause::Hung
                 } else {
@@ -228,9 +232,9 @@ impl LostCallers {
         }
     }
 
-    /// While this replica refuses callers, raises the expected counts to the highest counts that
-    /// the cluster has had. So it does not matter how often a caller is refused, or where it
-    /// succeeds.
+    /// While this replica is shedding callers, raises the expected counts to the cluster's peak.
+    ///
+    /// Using the peak counts each caller once, however often it retries and wherever it ends up.
     fn count_shed(&mut self, now: Duration) {
         for cause in [Cause::Shed, Cause::ShedXds] {
             let since = self
@@ -252,8 +256,8 @@ impl LostCallers {
         }
     }
 
-    /// Records that this replica ends the streams of callers, or has refused callers. `counts` has
-    /// the callers of this replica.
+    /// Records that this replica is disconnecting or shedding callers. `counts` contains its local
+    /// callers.
     pub fn record_local(&mut self, now: Duration, cause: Cause, counts: &CallerCounts) {
         self.record(
             now,
@@ -269,8 +273,7 @@ impl LostCallers {
         expected.counts.merge_max(counts);
     }
 
-    /// Adds to the `counts` of a replica the counts that the other replicas have for the same
-    /// services and origins.
+    /// Returns cluster-wide totals for the services and origins in one replica's `counts`.
     fn cluster_totals(&self, replica: ReplicaId, counts: &CallerCounts) -> CallerCounts {
         let mut sum = counts.clone();
         for (_, other) in self.running.iter().filter(|(id, _)| **id != replica) {
@@ -282,7 +285,7 @@ impl LostCallers {
         sum
     }
 
-    /// The other replicas that answered the last poll.
+    /// Returns the peers that responded to the last poll.
     pub fn running_peers(&self) -> Vec<ReplicaId> {
         let running = self.running.keys().copied();
         running
@@ -290,7 +293,7 @@ impl LostCallers {
             .collect()
     }
 
-    /// The losses that are not over.
+    /// Returns all unexpired losses.
     pub fn losses(&self, now: Duration) -> Vec<Loss> {
         let outages = self
             .outages
@@ -306,8 +309,8 @@ impl LostCallers {
             .collect()
     }
 
-    /// The loss at a replica that does not answer. If no poll has noticed the outage yet, the loss
-    /// begins now.
+    /// Returns the loss for an unresponsive replica. If polling hasn't detected the outage yet, its
+    /// age is zero.
     pub fn outage(&self, now: Duration, replica: ReplicaId) -> Loss {
         let loss = match self.outages.get(&replica) {
             Some(outage) => outage.expected.loss(now, replica, outage.cause),
@@ -323,8 +326,8 @@ impl LostCallers {
         }
     }
 
-    /// The losses that there would be after a crash of this replica with these `counts`, without
-    /// ages.
+    /// Returns the losses that would exist if this replica crashed now with `counts` connected. All
+    /// ages are set to zero.
     pub fn losses_to_persist(&self, now: Duration, counts: &CallerCounts) -> Vec<Loss> {
         let mut crashed = self.clone();
         crashed.record_local(now, Cause::Stopped, counts);

@@ -1,4 +1,4 @@
-//! Follows the numbers of callers at all replicas, to notice when callers are lost.
+//! Monitors every replica's caller counts through peer heartbeats, to detect lost callers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::tasks::ticks;
 
 #[derive(Debug)]
 pub struct Poller {
-    /// Random id of this run of the process.
+    /// A random ID that changes on every restart.
     run: u64,
     started: Instant,
     callers: Arc<ConnectedCallers>,
@@ -30,10 +30,9 @@ pub struct Poller {
     lost: Mutex<LostCallers>,
 }
 
-/// The counts of each other replica, by the id of the replica.
 type ParsedCounts = BTreeMap<ReplicaId, PeerCounts>;
 
-/// The counts of one replica. They are parsed again only when `run` or `version` changes.
+/// A peer's parsed counts, cached until `run` or `version` changes.
 #[derive(Default)]
 struct PeerCounts {
     run: u64,
@@ -59,7 +58,8 @@ impl Poller {
         }
     }
 
-    /// Runs until it is cancelled. After a restore, callers cannot connect before `settles_at`.
+    /// Polls until canceled. After a restore, `settles_at` is the earliest time that callers can
+    /// connect.
     pub async fn run(self: Arc<Poller>, settles_at: Option<Instant>) {
         let mut ticks = ticks(HEARTBEAT_INTERVAL);
         let mut parsed = ParsedCounts::new();
@@ -67,9 +67,9 @@ impl Poller {
         loop {
             ticks.tick().await;
 
-            // When a replica dies, its callers can connect here a moment later. They would count
-            // twice: in the local counts, and in an older answer of the dead replica. So the local
-            // counts are taken first, and all answers must be newer than they are.
+            // Take the local counts first, then wait for newer heartbeats from all peers. This
+            // keeps a caller that just failed over from being counted both here and in its dead
+            // replica's last heartbeat.
             let counted_at = Instant::now();
             let (_, counts) = self.callers.counts();
             let is_old = |peer: &PeerState| {
@@ -80,7 +80,7 @@ impl Poller {
             let Some((results, mut quorum)) = self.results(counts, &mut parsed) else {
                 continue;
             };
-            // Callers cannot connect yet. With an empty quorum, their time to return does not run.
+            // Callers can't connect yet, so pass an empty quorum to hold their reconnect timers.
             if settles_at.is_some_and(|at| Instant::now() < at) {
                 quorum.clear();
             }
@@ -88,8 +88,8 @@ impl Poller {
         }
     }
 
-    /// The state of all members, and the quorum that they know. `None` while the first heartbeat to
-    /// a member is on its way.
+    /// Returns each member's poll result and the combined quorum, or `None` if any member's first
+    /// heartbeat is still pending.
     fn results(
         &self,
         counts: CallerCounts,
@@ -134,7 +134,7 @@ impl Poller {
         Some((results, quorum))
     }
 
-    /// The fields of the answer to a heartbeat that are about callers.
+    /// Builds the caller-related fields of a heartbeat response.
     pub fn handle_heartbeat(&self, request: &HeartbeatRequest) -> HeartbeatResponse {
         let (version, counts) = self.callers.counts();
         let is_known = (request.known_run, request.known_version) == (self.run, version);
@@ -151,7 +151,7 @@ impl Poller {
         }
     }
 
-    /// Tells the other members why this run of the replica stops.
+    /// Tells the other members which error is stopping this replica.
     pub async fn report_failure(&self, error: String) {
         self.peers
             .report_failure(Failure {
@@ -161,60 +161,57 @@ impl Poller {
             .await;
     }
 
-    /// The other replicas that answered the last heartbeat.
+    /// Returns the peers that responded to the last heartbeat.
     pub fn running_peers(&self) -> Vec<ReplicaId> {
         self.lost().running_peers()
     }
 
-    /// The losses that this replica knows.
+    /// Returns the losses known to this replica.
     pub fn losses(&self) -> Vec<Loss> {
         self.lost().losses(self.now())
     }
 
-    /// The loss at a replica that has just failed to answer a request.
+    /// Returns the loss for a replica that just failed to respond.
     pub fn outage(&self, replica: ReplicaId) -> Loss {
         self.lost().outage(self.now(), replica)
     }
 
-    /// Whether a replica that does not answer may have had callers in the last seconds.
+    /// Returns whether an unresponsive replica may have served callers in the last few seconds.
     pub fn was_serving(&self, replica: ReplicaId) -> bool {
         self.outage(replica).age < CLIENT_RECONNECT_WINDOW
     }
 
-    /// Records all local callers as lost. This must be called before the replica ends all streams
-    /// of its callers.
+    /// Records all local callers as lost. Must be called before their streams are closed.
     pub fn stopping(&self) {
         let (_, counts) = self.callers.counts();
         self.lost()
             .record_local(self.now(), Cause::Stopped, &counts);
     }
 
-    /// Records the loss of the xDS port. This must be called before the replica ends the streams of
-    /// its xDS callers.
+    /// Records that the xDS port is closing. Must be called before the xDS streams are closed.
     pub fn on_xds_port_closing(&self) {
         let (_, counts) = self.callers.counts();
         self.lost()
             .record_local(self.now(), Cause::XdsPortClosed, &counts);
     }
 
-    /// The losses to store for the time after a restart.
+    /// Returns the losses to persist across a restart.
     pub fn losses_to_persist(&self) -> Vec<Loss> {
-        // This works on a copy, so that the lock is free while many counts are added.
+        // Clone the state to avoid holding the lock while summing many counts.
         let lost = self.lost().clone();
         let now = self.now();
         let (_, counts) = self.callers.counts();
         lost.losses_to_persist(now, &counts)
     }
 
-    /// Members that take part in consensus, as far as this replica knows.
+    /// Returns the members that this replica knows are participating in consensus.
     fn quorum(&self) -> Vec<ReplicaId> {
         let status = self.status.borrow();
         let followers = status.followers.iter().copied();
         followers.chain(status.leader()).collect()
     }
 
-    /// Locks the lost callers. If this replica has refused callers since the last call, that is
-    /// recorded first, so that no reader misses the loss.
+    /// Locks the state, first recording any recently shed callers so that no reader misses them.
     fn lost(&self) -> MutexGuard<'_, LostCallers> {
         let mut lost = self.lost.lock();
         for (protocol, cause) in [

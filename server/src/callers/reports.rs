@@ -1,4 +1,8 @@
-//! Stores the calls that callers report. Their statistics are in the crate `trimtab-load`.
+//! Stores callers' load reports.
+//!
+//! Reports are rate limited (`report_limit`), sanitized (`convert`) and added to the receiving
+//! replica's in-memory `totals`. Each replica only sees its own callers, so `poll` gathers totals
+//! from the whole cluster. The statistics are implemented in `trimtab-load`.
 
 pub(crate) mod convert;
 pub mod disruptions;

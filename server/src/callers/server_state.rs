@@ -1,5 +1,4 @@
-//! Notifies all watch streams when this replica stops or has no leader, and when an identity is
-//! revoked.
+//! Wakes all watch streams on shutdown, health changes and revocations.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use trimtab_tls::Identity;
 use crate::callers::views::notifier::Notifier;
 use crate::raft::health::Health;
 
-/// State of the replica. Streams read it each time they are woken, so it uses atomics.
+/// Replica state, stored in atomics because streams read it on every wakeup.
 #[derive(Debug, Default)]
 pub struct ServerState {
     is_isolated: AtomicBool,
@@ -27,7 +26,7 @@ struct Streams {
     notifiers: BTreeMap<u64, Arc<Notifier>>,
 }
 
-/// Registration of a stream's notifier. Dropping it unsubscribes.
+/// A stream's subscription to state changes. Dropping it unsubscribes.
 #[derive(Debug)]
 pub(crate) struct Subscription {
     number: u64,
@@ -35,8 +34,8 @@ pub(crate) struct Subscription {
 }
 
 impl ServerState {
-    /// Updates the state until the replica stops. Calls `on_change` when the replica is cut off,
-    /// and when that ends.
+    /// Keeps the state up to date until shutdown, calling `on_change` whenever the replica becomes
+    /// isolated or recovers.
     pub async fn run(
         self: Arc<ServerState>,
         mut health: watch::Receiver<Health>,
@@ -64,7 +63,8 @@ impl ServerState {
         self.notify_all();
     }
 
-    /// A copy of [`Health::is_isolated`], which thousands of streams can read without a lock.
+    /// Returns a cached [`Health::is_isolated`], which thousands of streams can read without
+    /// locking.
     pub(crate) fn is_isolated(&self) -> bool {
         self.is_isolated.load(Ordering::Acquire)
     }

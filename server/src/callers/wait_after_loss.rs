@@ -1,8 +1,8 @@
-//! How long commands wait for callers that lost their replica, and what they say (pure).
+//! Decides how long commands wait for callers that lost their replica, and explains the wait.
 //!
-//! A lost caller uses its last route until it has reconnected. Callers with the client crate are
-//! back within seconds, so commands simply wait that long. xDS callers can take minutes, so
-//! commands wait until as many of each origin are connected as before.
+//! A lost caller keeps using its last route until it reconnects. The client crate reconnects within
+//! seconds, so commands wait a fixed time. xDS callers can take minutes, so commands stop waiting
+//! as soon as each origin's caller count has recovered.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,60 +16,62 @@ use crate::convert::duration;
 
 pub use trimtab_proto::internal::v1::LossCause as Cause;
 
-/// Maximum time for a caller with the client crate to reconnect. Such a caller finds a dead
-/// connection within 4 seconds (`client/src/registry/replica.rs`), and needs as long to find
-/// another replica.
+/// Maximum time for the client crate to reconnect: 4 seconds to detect a dead connection
+/// (`client/src/registry/replica.rs`), and 4 more to find another replica.
 pub const CLIENT_RECONNECT_WINDOW: Duration = Duration::from_secs(8);
 
-/// Maximum time for an xDS caller to reconnect after its connection was closed. gRPC waits up to
-/// 120 seconds between two attempts, plus up to 20 %.
+/// Maximum time for an xDS caller to reconnect after its connection closes. gRPC backs off for up
+/// to 120 seconds, plus 20% jitter.
 pub const XDS_RECONNECT_WINDOW: Duration = Duration::from_secs(150);
 
-/// Maximum time for an xDS caller to reconnect if its replica hangs, or the machine of the replica
-/// is gone. gRPC sends a ping after 5 minutes, and waits 20 seconds for the answer. Then it may try
-/// the same replica again. Measured: 350 seconds.
+/// Maximum time for an xDS caller to reconnect if its replica hangs or the host disappears.
+///
+/// gRPC pings after 5 minutes, waits 20 seconds for a response, and may then retry the same
+/// replica. The measured total is 350 seconds.
 pub const XDS_HANG_DETECTION_WINDOW: Duration = Duration::from_secs(420);
 
-/// Maximum number of origins that one message names.
+/// Maximum origins to list in a message.
 const LISTED_MAX: usize = 5;
 
-/// An event at which callers lost their connection to a replica, or got none.
+/// An event that disconnected callers from a replica or prevented them from connecting.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Loss {
     pub replica: ReplicaId,
     pub cause: Cause,
-    /// Whether the replica still does not answer the replica that reports this.
+    /// Whether the reporting replica still can't reach the affected one.
     pub is_outage: bool,
     pub age: Duration,
-    /// The counts of the whole cluster before the loss, because callers return to any replica.
+    /// Caller counts before the loss. These are cluster-wide because callers may reconnect to any
+    /// replica.
     pub expected: CallerCounts,
 }
 
-/// When lost xDS callers count as returned.
+/// How to decide that lost xDS callers have reconnected.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ReconnectCheck {
-    /// When their number is back. A new process with the same origin can stand in for a lost one.
+    /// Once their count has recovered. A new process with the same origin can be mistaken for a
+    /// lost one.
     ByCount,
-    /// Only when their time is over. For changes that cannot be taken back.
+    /// Only once the full reconnect window has elapsed. Used for irreversible changes.
     ByTime,
 }
 
 impl Loss {
-    /// The remaining time in which callers of any service may be lost, whatever the counts say.
+    /// Returns how much longer commands must wait regardless of caller counts.
     fn unconditional_wait(&self) -> Duration {
         let time = match self.cause {
             Cause::XdsPortClosed => Duration::ZERO,
             Cause::Hung | Cause::Stopped | Cause::Shed | Cause::Unspecified => {
                 CLIENT_RECONNECT_WINDOW
             }
-            // A refused stream names no service, so its caller is in no count. Only waiting for the
-            // whole time covers that caller.
+            // A shed stream never subscribed, so its caller isn't in any count and the only safe
+            // option is to wait out the full window.
             Cause::ShedXds => XDS_RECONNECT_WINDOW,
         };
         time.saturating_sub(self.age)
     }
 
-    /// The remaining time in which xDS callers may be lost.
+    /// Returns how much longer commands must wait if xDS callers are missing.
     fn conditional_wait(&self) -> Duration {
         let time = match self.cause {
             Cause::Shed => CLIENT_RECONNECT_WINDOW,
@@ -83,7 +85,7 @@ impl Loss {
         self.conditional_wait().is_zero()
     }
 
-    /// The callers that are still expected, and are not `connected`.
+    /// Returns the callers that are still expected but aren't `connected`.
     pub fn absent(&self, connected: &CallerCounts) -> CallerCounts {
         let mut absent = CallerCounts::default();
         for (service, origin, expected) in self.expected.iter() {
@@ -95,7 +97,7 @@ impl Loss {
         absent
     }
 
-    /// The remaining time in which callers of this origin may be lost.
+    /// Returns the time left for callers from `origin` to reconnect.
     fn time_left(&self, origin: &Origin) -> Duration {
         match origin {
             Origin::Immediately => self.unconditional_wait(),
@@ -109,9 +111,10 @@ impl Loss {
         }
     }
 
-    /// The remaining time in which callers that poll may be lost. Counts cannot show that these
-    /// callers are back, because any new caller would count for a lost one. So commands wait for
-    /// the whole time.
+    /// Returns the time left for polling callers to reconnect.
+    ///
+    /// Commands always wait this out, because a returning caller is indistinguishable from a new
+    /// one.
     pub fn next_poll_within(&self) -> Duration {
         let origins = self.expected.iter().map(|(_, origin, _)| origin);
         origins
@@ -121,7 +124,8 @@ impl Loss {
             .unwrap_or_default()
     }
 
-    /// Why a caller may use an older route because of this loss. `None` if none can.
+    /// Explains why callers may still be using an old route because of this loss, or returns `None`
+    /// if the wait is over.
     pub fn reason_to_wait(
         &self,
         connected: &CallerCounts,
@@ -147,34 +151,36 @@ impl Loss {
 
         let replica = self.replica;
         let event = match self.cause {
-            Cause::Hung | Cause::Unspecified => "does not answer",
+            Cause::Hung | Cause::Unspecified => "is not responding",
             Cause::Stopped => "has stopped or restarted",
             Cause::XdsPortClosed => "closed its xDS port",
-            Cause::Shed | Cause::ShedXds => "was overloaded and refused callers",
+            Cause::Shed | Cause::ShedXds => "was overloaded and rejected callers",
         };
-        let callers = match describe_callers(&absent) {
-            Some(names) => format!("Not connected again: {names}. They"),
+        let details = match describe_callers(&absent) {
+            Some(names) => format!(". Not yet reconnected: {names}"),
             None if count_is_ambiguous || waits_for_poll => {
-                "Some of its callers cannot be told from new ones. They".to_owned()
+                ". Reconnected callers cannot always be distinguished from new ones".to_owned()
             }
-            None => "Its callers".to_owned(),
+            None => String::new(),
         };
 
         let seconds = remaining.as_secs_f64().ceil();
         let mut reason_to_wait = format!(
-            "replica {replica} {event}. {callers} may use an older route for at most {seconds} s more"
+            "replica {replica} {event}; its callers may use an older route for up to {seconds}s \
+             more{details}"
         );
         if self.cause == Cause::Hung && waits_for_xds {
             reason_to_wait += &format!(
-                ". A gRPC client stays on a replica that hangs. To end this, kill the process of replica {replica}"
+                ". gRPC clients stay connected to a hung replica; kill replica {replica} to make \
+                 them reconnect"
             );
         }
         Some(reason_to_wait)
     }
 }
 
-/// A text such as `1 × client crate, 2 × "shop (gRPC Go 1.80) at 10.0.0.7"`. `None` without
-/// callers.
+/// Formats callers as, for example, `1 × client crate, 2 × "shop (gRPC Go 1.80) at
+/// 10.0.0.7"`. Returns `None` if there are none.
 fn describe_callers(callers: &CallerCounts) -> Option<String> {
     let mut origins: BTreeMap<&Origin, u64> = BTreeMap::new();
     for (_, origin, count) in callers.iter() {

@@ -27,34 +27,34 @@ use crate::wall_clock;
 
 mod readmit;
 
-/// How long a request waits for a leader: one or two elections.
+/// How long a request waits for a leader. Allows for one or two elections.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long the leader may take for one change.
+/// Timeout for a request forwarded to the leader.
 const LEADER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// How long to retry a refused change. It may be refused because another one is in progress, or
-/// because a new leader has not received an answer from all members yet.
+/// How long to retry transient rejections, which occur while another change is in progress or
+/// before a new leader has heard from every member.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Metadata key of forwarded requests, with the identity of the client. They are not forwarded
-/// again, so two replicas with different leaders cause no loop.
+/// Metadata key that carries the original client's identity on a forwarded request. Such requests
+/// are never forwarded again, which prevents loops when replicas disagree on the leader.
 pub(crate) const FORWARDED_FOR: &str = "trimtab-forwarded-for-bin";
 
 type Leader = ClusterClient<Channel>;
 
-/// The client that asked for a membership change.
+/// The client that requested a membership change.
 #[derive(Debug)]
 pub(crate) struct Requester {
     pub(crate) identity: Identity,
-    /// Whether the request has [`FORWARDED_FOR`].
+    /// Whether the request carries [`FORWARDED_FOR`].
     pub(crate) is_forwarded: bool,
 }
 
 impl Cluster {
-    /// Adds a replica without a vote.
+    /// Adds a replica as a learner.
     pub(crate) async fn add_replica(
         self: &Arc<Self>,
         client: Requester,
@@ -65,7 +65,7 @@ impl Cluster {
         run_on_leader(self, client, request, add, forward).await
     }
 
-    /// Gives a replica a vote.
+    /// Promotes a learner to a voter.
     pub(crate) async fn promote_replica(
         self: &Arc<Self>,
         client: Requester,
@@ -87,7 +87,7 @@ impl Cluster {
         run_on_leader(self, client, request, remove, forward).await
     }
 
-    /// Takes back a replica that lost its data, without a vote.
+    /// Readmits a replica that lost its data, as a learner.
     pub(crate) async fn readmit_replica(
         self: &Arc<Self>,
         client: Requester,
@@ -98,7 +98,7 @@ impl Cluster {
         run_on_leader(self, client, request, readmit::readmit, forward).await
     }
 
-    /// Makes another replica the leader.
+    /// Transfers leadership to another replica.
     pub(crate) async fn transfer_leadership(
         self: &Arc<Self>,
         client: Requester,
@@ -111,7 +111,7 @@ impl Cluster {
     }
 }
 
-/// Runs `execute` if this replica leads. Otherwise sends the request to the leader with `forward`.
+/// Runs `execute` if this replica is the leader, or sends the request to the leader with `forward`.
 async fn run_on_leader<Q: Clone, A, E, F>(
     cluster: &Arc<Cluster>,
     client: Requester,
@@ -140,9 +140,8 @@ where
             Err(status) => status,
         };
 
-        // UNAVAILABLE means that nothing was changed, so it is safe to retry. A forwarded request
-        // is not retried here: the replica that forwarded it retries, and can reach the next
-        // leader.
+        // UNAVAILABLE means nothing changed, so retrying is safe. Forwarded requests are left for
+        // the forwarding replica to retry, since it can reach the next leader.
         if error.code() != Code::Unavailable || client.is_forwarded || Instant::now() >= deadline {
             return Err(error);
         }
@@ -152,8 +151,8 @@ where
 
 fn no_leader_error(cluster: &Cluster) -> Status {
     Status::unavailable(format!(
-        "replica {} has no leader, and only a leader can make this change. To see which replicas \
-         are down: trimtab cluster status",
+        "replica {} has no leader to make this change; run `trimtab cluster status` to see which \
+         replicas are down",
         cluster.id
     ))
 }
@@ -182,21 +181,21 @@ where
     let response = forward(Leader::new(channel), request);
     match tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, response).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        // An error without a source came from the leader. Otherwise the connection broke, and the
-        // leader may have made the change.
+        // A status with no source came from the leader itself. Any other status is a transport
+        // error, so the change may or may not have been made.
         Ok(Err(status)) if std::error::Error::source(&status).is_none() => Err(status),
         Ok(Err(status)) => Err(Status::unknown(format!(
-            "replica {leader}, the leader, did not answer: {}. Repeat the command",
+            "no response from the leader (replica {leader}): {}; retry the command",
             status.message()
         ))),
         Err(_) => Err(Status::unknown(format!(
-            "replica {leader}, the leader, did not answer within {} s. Repeat the command",
+            "no response from the leader (replica {leader}) within {} s; retry the command",
             LEADER_RESPONSE_TIMEOUT.as_secs()
         ))),
     }
 }
 
-/// Makes a membership change. Returns false if it was made before.
+/// Makes a membership change, returning `false` if it was already in effect.
 async fn change(
     cluster: &Cluster,
     change: Change,
@@ -264,7 +263,7 @@ async fn add(
     })
 }
 
-/// Asks the replica at `address` for its id, and checks that it can join.
+/// Identifies the replica at `address` and checks that it's eligible to join.
 async fn identify_new_replica(
     cluster: &Cluster,
     address: &str,
@@ -281,7 +280,8 @@ async fn identify_new_replica(
         .await;
         response.map_err(|error| {
             Status::failed_precondition(format!(
-                "no replica answers at {at}: {error}; start it there with an empty data directory, and with --join or the --peers of this cluster"
+                "failed to reach a replica at {at}: {error}; start one there with an empty data \
+                 directory and either --join or this cluster's --peers"
             ))
         })
     };
@@ -290,7 +290,8 @@ async fn identify_new_replica(
     let id = ReplicaId(found.replica_id);
     if found.cluster_id != 0 && found.cluster_id != local.cluster_id {
         return Err(Status::failed_precondition(format!(
-            "replica {id} at {address} belongs to another cluster, {:016x}; start it with --join and an empty data directory",
+            "replica {id} at {address} belongs to another cluster ({:016x}); restart it with \
+             --join and an empty data directory",
             found.cluster_id
         )));
     }
@@ -298,26 +299,30 @@ async fn identify_new_replica(
     let cluster_version = cluster.raft.registry().cluster_version();
     if found.cluster_version < cluster_version {
         return Err(Status::failed_precondition(format!(
-            "replica {id} at {address} supports cluster versions up to {}, and the cluster has version {cluster_version}; \
-             start it with the release that the other replicas run: `trimtab cluster status` shows it",
+            "replica {id} at {address} supports cluster versions up to {}, but the cluster is at \
+             version {cluster_version}; upgrade it to the release shown by `trimtab cluster \
+             status`",
             found.cluster_version
         )));
     }
 
     if !found.initial_members.is_empty() {
         return Err(Status::failed_precondition(format!(
-            "replica {id} at {address} waits to create its own cluster with replicas {:?}. If it has just started, repeat the command. Otherwise start it with --join instead of --peers",
+            "replica {id} at {address} is waiting to create its own cluster with replicas {:?}. \
+             If it only just started, retry the command. Otherwise, restart it with --join \
+             instead of --peers",
             found.initial_members
         )));
     }
 
-    // The others will use the address that the replica advertises, not the one in the request. So
-    // the same replica must answer there.
+    // Peers will dial the advertised address rather than the one in the request, so verify that it
+    // reaches the same replica.
     if found.address != address {
         let at_advertised = identify(found.address.clone()).await;
         if !at_advertised.is_ok_and(|response| response.disk_id == found.disk_id) {
             return Err(Status::failed_precondition(format!(
-                "replica {id} at {address} advertises {}, where others cannot reach it; start it with --advertise and an address that all replicas and callers can reach",
+                "replica {id} at {address} is unreachable at its advertised address {}; set \
+                 --advertise to an address that all replicas and callers can reach",
                 found.address
             )));
         }
@@ -338,7 +343,7 @@ async fn promote(
     let replacing = ReplicaId(request.replacing);
     check_not_superseded(&cluster, replacing, request.started_at_revision).await?;
 
-    // A leader cannot remove its own vote, so the next leader does it.
+    // The leader can't replace itself, so step down and let its successor make the change.
     if replacing == cluster.id && replacing != ReplicaId::NONE {
         return Err(step_down(&cluster).await);
     }
@@ -370,8 +375,8 @@ async fn remove(
     let id = ReplicaId(request.id);
     check_not_superseded(&cluster, id, request.started_at_revision).await?;
 
-    // A leader cannot remove itself, so the next leader does it. The last voter has no successor,
-    // and its removal is refused with that reason below.
+    // The leader can't remove itself, so step down and let its successor make the change. The last
+    // voter has no successor, and falls through to be rejected below.
     let is_last = cluster.raft.status().borrow().members.voters().eq([id]);
     if id == cluster.id && !is_last {
         return Err(step_down(&cluster).await);
@@ -419,11 +424,11 @@ async fn check_not_superseded(
     Ok(())
 }
 
-/// Transfers leadership. The returned status makes the client retry with the next leader.
+/// Transfers leadership and returns a status that triggers a retry on the new leader.
 async fn step_down(cluster: &Cluster) -> Status {
     match cluster.raft.transfer_leadership(None).await {
         Ok(leader) => {
-            Status::unavailable(format!("replica {leader} leads now; repeat the command"))
+            Status::unavailable(format!("replica {leader} is now the leader; retry the command"))
         }
         Err(error) => error.into(),
     }

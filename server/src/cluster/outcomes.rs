@@ -1,7 +1,7 @@
 //! Compares this replica's outcome hash with those in its peers' heartbeats.
 //!
-//! Unlike a log mismatch, a difference only raises an alarm. It's most likely in the middle of an
-//! upgrade, when stopping a replica could cost the quorum.
+//! Unlike a log mismatch, a hash mismatch only raises an alarm. It's most likely to occur during an
+//! upgrade, when stopping a replica could cause quorum loss.
 
 use std::sync::Arc;
 
@@ -36,8 +36,9 @@ pub(super) async fn compare(cluster: Arc<Cluster>) {
     }
 }
 
-/// Returns `None` if the hashes are inconclusive. A matching checkpoint is too, because the
-/// replicas may have diverged after it.
+/// Returns whether a peer's outcome hashes match ours, or `None` if that can't be determined.
+///
+/// A matching checkpoint alone is inconclusive, because the replicas may have diverged after it.
 fn outcomes_match(registry: &Registry, peer: &HeartbeatResponse) -> Option<bool> {
     let [latest, checkpoint] = registry
         .outcome_hashes()

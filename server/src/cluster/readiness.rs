@@ -1,4 +1,4 @@
-//! Checks whether this replica may answer a request, and says why if it may not.
+//! Checks that determine whether this replica can serve a request.
 
 use std::time::Duration;
 
@@ -12,24 +12,26 @@ use crate::cluster::size_quota::SnapshotSize;
 use crate::errors::from_rejection;
 
 impl Cluster {
-    /// How long the registry still counts as new. `None` if it does not, or was restored.
+    /// Returns the time left in a new registry's warmup period, or `None` if it isn't warming up. A
+    /// restored registry has no warmup.
     pub(crate) fn warmup_remaining(&self) -> Option<Duration> {
         let remaining = self.warmup_until?.saturating_duration_since(Instant::now());
         (!remaining.is_zero()).then_some(remaining)
     }
 
-    /// The cluster whose snapshot this one was restored from. 0: none.
+    /// Returns the ID of the cluster whose snapshot this one was restored from, or 0 if none.
     pub(crate) fn restored_from(&self) -> u64 {
         let status = self.raft.status();
         let members = &status.borrow().members;
         members.membership.restored_from()
     }
 
-    /// Checks that the request of an instance is meant for this registry. `expected_id` is its cluster
-    /// id; 0 matches any.
+    /// Checks that an instance's request is meant for this cluster. An `expected_id` of 0 matches
+    /// any cluster.
     ///
     /// # Errors
-    /// UNAVAILABLE if it names another cluster.
+    ///
+    /// Returns `UNAVAILABLE` if the cluster ID doesn't match.
     pub(crate) fn require_registry(
         &self,
         client: &ClientConnection,
@@ -40,9 +42,9 @@ impl Cluster {
             return Ok(());
         }
 
-        // The request is recorded as a sign that this registry was created by mistake beside
-        // another one. Two cases are no such sign: instances of a lost registry send its id until
-        // they have moved to this one, and a cluster with several members was created on purpose.
+        // A mismatch suggests that this registry was accidentally created alongside another one,
+        // with two exceptions: instances keep sending a lost registry's ID until they have moved to
+        // this one, and a multi-member cluster must have been created on purpose.
         let is_lost = self.warmup_remaining().is_some() || expected_id == self.restored_from();
         if !is_lost && self.peers.ids().is_empty() {
             self.other_clusters
@@ -50,13 +52,13 @@ impl Cluster {
         }
 
         Err(Status::unavailable(format!(
-            "replica {} belongs to cluster {cluster_id:016x}, and the request is for cluster {expected_id:016x}: use another endpoint",
+            "replica {} belongs to cluster {cluster_id:016x}, but the request is for cluster \
+             {expected_id:016x}; use another endpoint",
             self.id
         )))
     }
 
-    /// The reason to refuse a new group because the registry has reached its quota. `None` if the
-    /// group exists already or there is room.
+    /// Returns an error message if `group` is new and the registry has reached its size quota.
     pub(crate) fn quota_error(&self, service: &ServiceName, group: &GroupName) -> Option<String> {
         let status = self.raft.status();
         let snapshot = {
@@ -70,7 +72,7 @@ impl Cluster {
             .error_for(snapshot, || self.raft.registry(), service, group)
     }
 
-    /// Whether data read from now on may be stale. Call it before the read.
+    /// Returns whether a subsequent read may be stale. Must be called before the read.
     pub(crate) fn possibly_stale(&self) -> bool {
         self.raft.may_be_stale() || !self.raft.can_serve()
     }
@@ -80,53 +82,63 @@ impl Cluster {
         self.raft.health().borrow().is_isolated()
     }
 
-    /// The readiness check of `/readyz` and of gRPC health. A restored replica is ready before it
-    /// answers callers, because instances must reach it to register again.
+    /// Checks readiness for `/readyz` and the gRPC health service.
+    ///
+    /// A restored replica reports ready before it serves callers, because instances have to reach
+    /// it to re-register.
     ///
     /// # Errors
-    /// UNAVAILABLE with the reason why the replica is not ready.
+    ///
+    /// Returns `UNAVAILABLE` with the reason the replica isn't ready.
     pub(crate) fn require_ready(&self) -> Result<(), Status> {
         if self.stop.is_cancelled() {
-            return Err(Status::unavailable("the replica is stopping"));
+            return Err(Status::unavailable("the replica is shutting down"));
         }
         self.require_serving()
     }
 
-    /// The error for a service that this replica does not have. Only a replica with a leader knows
-    /// that it does not exist.
+    /// Returns the error for a service that's missing from this replica. Without a leader, the
+    /// replica can't be sure that the service doesn't exist, and reports `UNAVAILABLE`.
     pub(crate) fn unknown_service(&self, service: &ServiceName) -> Status {
         if self.possibly_stale() {
             return Status::unavailable(format!(
-                "replica {} does not know service {service}, but it has no leader and may be behind; use another replica",
+                "service {service} was not found on replica {}, which has no leader and may be \
+                 out of date; use another replica",
                 self.id
             ));
         }
         from_rejection(self.raft.registry().missing_route(service).into())
     }
 
-    /// After a restore: the time left for instances that are not in the snapshot to register.
-    /// `None` afterwards.
+    /// Returns the time left for instances to re-register after a restore, or `None` if the replica
+    /// isn't waiting for them.
     pub(crate) fn settle_remaining(&self) -> Option<Duration> {
         let remaining = self.settles_at?.saturating_duration_since(Instant::now());
         (!remaining.is_zero()).then_some(remaining)
     }
 
+    /// Checks that instances missing from a restored snapshot have had time to re-register.
+    ///
     /// # Errors
-    /// UNAVAILABLE after a restore, until instances that are not in the snapshot had time to
-    /// register. Meanwhile callers keep their last views.
+    ///
+    /// Returns `UNAVAILABLE` until then, so that callers keep using their last views.
     pub(crate) fn require_settled(&self) -> Result<(), Status> {
         let Some(remaining) = self.settle_remaining() else {
             return Ok(());
         };
         Err(Status::unavailable(format!(
-            "replica {} was restored from a snapshot. It answers callers in {} s, when instances have registered again",
+            "replica {} was restored from a snapshot and will serve callers in {} s, once \
+             instances have re-registered",
             self.id,
             remaining.as_secs() + 1
         )))
     }
 
+    /// Checks that this replica can serve clients. See [`crate::raft::serving`].
+    ///
     /// # Errors
-    /// UNAVAILABLE if clients must use another replica. See [`crate::raft::serving`].
+    ///
+    /// Returns `UNAVAILABLE` if clients should use another replica.
     pub(crate) fn require_serving(&self) -> Result<(), Status> {
         let health = self.raft.health().borrow().clone();
         if health.is_ready() {
@@ -140,14 +152,17 @@ impl Cluster {
             return Err(self.not_caught_up());
         }
         Err(Status::unavailable(format!(
-            "replica {} does not get or cannot store the newest changes; use another replica. \
-             `trimtab cluster status` shows why",
+            "replica {} is failing to receive or persist the latest changes; use another \
+             replica, and run `trimtab cluster status` for details",
             self.id
         )))
     }
 
+    /// Checks that this replica has caught up since startup.
+    ///
     /// # Errors
-    /// UNAVAILABLE until this replica has caught up after its start. Its data may be old.
+    ///
+    /// Returns `UNAVAILABLE` until then, because its data may be stale.
     pub(crate) fn require_caught_up(&self) -> Result<(), Status> {
         if self.raft.status().borrow().caught_up {
             return Ok(());
@@ -157,8 +172,7 @@ impl Cluster {
 
     fn not_caught_up(&self) -> Status {
         Status::unavailable(format!(
-            "replica {} has started and has not caught up yet; use another replica, or try again \
-             in a moment",
+            "replica {} has not caught up since it started; use another replica or retry shortly",
             self.id
         ))
     }

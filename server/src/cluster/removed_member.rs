@@ -17,15 +17,15 @@ use crate::raft::removal::{RemovalConfirmations, RemovalNotice};
 use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::{Peers, identify_at};
 
-/// Intervals between two rounds of requests: without a leader, and after the replica learned of its
-/// removal. The other members learn of it with the next heartbeat.
+/// Polling intervals while leaderless and after learning of this replica's removal, respectively.
+/// The latter is short because other members learn of the removal within a heartbeat.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const REMOVED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Asks the other members while there is no leader, or when the log says that this replica was
-/// removed. Stops the replica when enough members know of the removal.
+/// Stops this replica once enough members confirm that it was removed.
 ///
-/// A removed replica gets no more Raft messages, so it must ask.
+/// A removed replica no longer receives Raft messages, so it polls the other members whenever it
+/// has no leader or its own log contains the removal.
 pub(crate) async fn watch_for_removal(cluster: Arc<Cluster>) {
     let handle = &cluster.raft;
     let mut status = handle.status();
@@ -51,7 +51,7 @@ pub(crate) async fn watch_for_removal(cluster: Arc<Cluster>) {
     }
 }
 
-/// Waits until there is a reason to ask. False when the replica stops.
+/// Waits until this replica is removed or isolated. Returns `false` on shutdown.
 async fn wait_for_possible_removal(
     status: &mut watch::Receiver<ConsensusStatus>,
     handle: &Handle,
@@ -63,7 +63,7 @@ async fn wait_for_possible_removal(
     }
 }
 
-/// Asks all known members, and the voters named by the newest answer.
+/// Sends `Identify` to every known member and to the voters listed in the most up-to-date response.
 async fn identify_all(peers: &Peers, removal: &RemovalConfirmations) -> Vec<IdentifyResponse> {
     let local = peers.local();
     let ids = peers.ids();

@@ -21,33 +21,33 @@ use crate::raft::backup::format;
 use crate::raft::entry::encode_state;
 use crate::wall_clock;
 
-/// Maximum number of concurrent snapshots. Each copies the whole state.
+/// Maximum number of concurrent snapshot downloads, each of which holds a full copy of the state.
 pub(super) const SAVES_MAX: usize = 2;
 
-/// With `allow_stale`: how long to wait for a quorum before the snapshot is marked as possibly
+/// How long an `allow_stale` request waits for a quorum before the snapshot is marked as possibly
 /// stale.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A client that reads nothing for this time loses its snapshot, so that others can save one.
+/// How long a client can stop reading before its download is aborted to free the slot.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The size of the chunk in one message. Both sides limit the time for each message. Small messages
-/// meet these limits on a slow link.
+/// Chunk size. Both ends apply a per-message timeout, so chunks must be small enough for slow
+/// links.
 const MESSAGE_BYTES: usize = 32 << 10;
 
 pub(crate) type SnapshotStream =
     Pin<Box<dyn Stream<Item = Result<SaveSnapshotResponse, Status>> + Send>>;
 
 impl Cluster {
-    /// Encodes and sends the current state.
+    /// Encodes the current state and streams it as a snapshot file.
     pub(crate) async fn save_snapshot(
         &self,
         request: SaveSnapshotRequest,
     ) -> Result<SnapshotStream, Status> {
         let permit = Arc::clone(&self.saves).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "replica {} is sending {SAVES_MAX} snapshots already; use another replica, or try \
-             again later",
+                "replica {} is already sending {SAVES_MAX} snapshots; use another replica or \
+                 retry later",
                 self.id
             ))
         })?;
@@ -90,8 +90,10 @@ async fn confirm(cluster: &Cluster, allow_stale: bool) -> Result<SnapshotFileSou
     }
 }
 
-/// The chunks, then their length and checksum. Holds the permit until the client has received all
-/// of them, or does not read for [`SEND_TIMEOUT`]. Then the stream ends without its last part.
+/// Streams the chunks, followed by a trailer with their total length and checksum.
+///
+/// The permit is held until everything has been sent. If the client stops reading for
+/// [`SEND_TIMEOUT`], the permit is released and the stream ends without a trailer.
 fn stream_parts(
     parts: Vec<Bytes>,
     permit: OwnedSemaphorePermit,

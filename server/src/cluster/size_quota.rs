@@ -1,34 +1,35 @@
-//! The quota of the registry's size: near it there is an alarm, and above it new services and
-//! groups are refused.
+//! The registry size quota.
 //!
-//! Everything else works at any size: instances of known groups register, and operators shift, roll
-//! back, drain, tear down and forget.
+//! An alarm fires as the registry approaches the quota, and new services and groups are rejected
+//! once it's reached. Nothing else is affected: instances can still register in existing groups,
+//! and operators can still shift traffic, roll back, drain, tear down and forget.
 
 use parking_lot::Mutex;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
-/// The latest snapshot of the registry.
+/// The log index and size of the latest snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SnapshotSize {
     pub(crate) index: u64,
     pub(crate) bytes: u64,
 }
 
-/// New services and groups are refused when a snapshot is larger.
+/// Snapshot size at which new services and groups are rejected.
 pub(crate) const QUOTA_BYTES: u64 = 1 << 30;
 
-/// Maximum number of services that a message names.
+/// Maximum number of services listed in an error message.
 const LISTED_SERVICES_MAX: usize = 3;
 
-/// Estimates the size since the latest snapshot, so that deleted services count at once.
+/// Estimates the registry's size between snapshots, so that deleting a service frees quota
+/// immediately.
 #[derive(Debug, Default)]
 pub struct Quota {
     baseline: Mutex<Option<Baseline>>,
 }
 
-/// The number of records that the size of a snapshot is taken to stand for.
+/// The record count assumed to correspond to a snapshot's size.
 #[derive(Clone, Copy, Debug)]
 struct Baseline {
     snapshot_index: u64,
@@ -37,8 +38,7 @@ struct Baseline {
 }
 
 impl Quota {
-    /// Refuses a registration if the registry is too large for a new service or group. Returns the
-    /// reason.
+    /// Returns an error message if `group` is new and the registry has reached its quota.
     pub(crate) fn error_for(
         &self,
         snapshot: SnapshotSize,
@@ -58,13 +58,14 @@ impl Quota {
         }
 
         Some(format!(
-            "the registry has reached its quota of {} MiB and refuses new services and groups: {}",
+            "the registry has reached its quota of {} MiB and is rejecting new services and \
+             groups: {}",
             QUOTA_BYTES >> 20,
             cleanup_hint(&registry)
         ))
     }
 
-    /// The size of the latest snapshot, scaled to the current number of records.
+    /// Returns the latest snapshot's size, scaled to the current record count.
     fn estimate(&self, snapshot: SnapshotSize, registry: &Registry) -> u64 {
         let records = registry
             .services()
@@ -85,7 +86,7 @@ impl Quota {
     }
 }
 
-/// Names services without instances, or else the largest ones.
+/// Suggests services to clean up: those with no instances if there are any, or else the largest.
 fn cleanup_hint(registry: &Registry) -> String {
     let name = |service: &Service| service.name().to_string();
     let unused: Vec<String> = registry
@@ -97,7 +98,7 @@ fn cleanup_hint(registry: &Registry) -> String {
     if !unused.is_empty() {
         let unused = unused.join(" ");
         return format!(
-            "remove services that have no instances, such as `trimtab forget {unused}`"
+            "remove services that have no instances, for example with `trimtab forget {unused}`"
         );
     }
 
@@ -109,7 +110,7 @@ fn cleanup_hint(registry: &Registry) -> String {
         .map(name)
         .collect();
     format!(
-        "tear down groups that are not used any more; the largest services are {}",
+        "tear down unused groups; the largest services are {}",
         largest.join(", ")
     )
 }
@@ -123,7 +124,7 @@ mod tests {
     use crate::raft::testing::register;
 
     #[test]
-    fn full_registry_refuses_new_services_until_others_are_deleted() {
+    fn full_registry_rejects_new_services_until_others_are_deleted() {
         let registry_with = |services: &[&str]| {
             let mut registry = Registry::new();
             for (service, index) in services.iter().zip(2..) {
@@ -137,7 +138,7 @@ mod tests {
         let error_for = |bytes, registry: &Registry, service| {
             let snapshot = SnapshotSize { index: 9, bytes };
             let Command::Register(request) = register(service, "i1") else {
-                panic!("another command");
+                panic!("expected a Register command");
             };
             let group = &request.instance.group;
             quota.error_for(snapshot, || registry.clone(), &request.service, group)
@@ -145,7 +146,7 @@ mod tests {
         let full = registry_with(&["catalog", "mail"]);
         assert_eq!(error_for(QUOTA_BYTES - 1, &full, "cart"), None);
         assert_eq!(error_for(QUOTA_BYTES + 9, &full, "catalog"), None);
-        let error = error_for(QUOTA_BYTES + 9, &full, "cart").expect("is refused");
+        let error = error_for(QUOTA_BYTES + 9, &full, "cart").expect("should be rejected");
         assert!(
             error.ends_with("the largest services are catalog, mail"),
             "{error}"

@@ -16,7 +16,7 @@ enum UpgradeError {
     Unreachable(ReplicaId),
     #[error("replica {0} is still running an older release; upgrade it first")]
     Outdated(ReplicaId),
-    #[error("replicas have different state; `trimtab cluster status` shows the alarm")]
+    #[error("replica state has diverged; run `trimtab cluster status` for details")]
     Diverged,
 }
 

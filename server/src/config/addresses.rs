@@ -1,4 +1,4 @@
-//! Checks the addresses of the replicas: `--peers`, `--advertise` and `--join`.
+//! Validates the replica addresses in `--peers`, `--advertise` and `--join`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -31,28 +31,28 @@ fn insert_peer(
         .parse::<ReplicaId>()
         .ok()
         .filter(|id| *id > ReplicaId::NONE)
-        .ok_or_else(|| invalid("--peers", id, "replica ids are whole numbers from 1"))?;
+        .ok_or_else(|| invalid("--peers", id, "replica IDs must be positive integers"))?;
     check_address("--peers", address)?;
 
     if let Some((other, _)) = peers.iter().find(|(_, known)| known.as_str() == address) {
         return Err(invalid(
             "--peers",
             address,
-            format!("replica {other} has this address already"),
+            format!("already used by replica {other}"),
         ));
     }
     if peers.insert(number, address.to_owned()).is_some() {
-        return Err(invalid("--peers", id, "each replica once"));
+        return Err(invalid("--peers", id, "duplicate replica ID"));
     }
     Ok(())
 }
 
-/// Checks that an address has the form HOST:PORT, and names one host. `setting` names it in the
-/// error.
+/// Checks that `address` is a `HOST:PORT` pair and not a wildcard address. Errors are attributed to
+/// `setting`.
 pub fn check_address(setting: &'static str, address: &str) -> Result<(), ConfigError> {
     let numeric = address.parse::<SocketAddr>();
     if numeric.is_ok_and(|numeric| numeric.ip().to_canonical().is_unspecified()) {
-        let rule = "others cannot connect to this address; name one address of the machine, or its host name";
+        let rule = "clients cannot connect to a wildcard address; use a specific IP address or hostname";
         return Err(invalid(setting, address, rule));
     }
 
@@ -69,7 +69,8 @@ pub fn check_address(setting: &'static str, address: &str) -> Result<(), ConfigE
     ))
 }
 
-/// The advertised address: the flag, or this replica's entry in `--peers`. Both must agree.
+/// Returns the advertised address from `--advertise` or this replica's `--peers` entry, which must
+/// match if both are set.
 pub(super) fn advertise_address(
     id: ReplicaId,
     flag: Option<String>,
@@ -83,7 +84,7 @@ pub(super) fn advertise_address(
         (Some(flag), Some(listed)) if flag != *listed => Err(invalid(
             "--advertise",
             flag,
-            format!("--peers has {listed} for replica {id}; both must be the same"),
+            format!("must match replica {id}'s address in --peers ({listed})"),
         )),
         (None, None) if !peers.is_empty() => Err(invalid(
             "--peers",
@@ -92,18 +93,18 @@ pub(super) fn advertise_address(
                 .map(ReplicaId::to_string)
                 .collect::<Vec<_>>()
                 .join(","),
-            format!("must list all replicas, and replica {id} is missing"),
+            format!("must list every replica, but replica {id} is missing"),
         )),
         (flag, listed) => Ok(flag.or_else(|| listed.cloned())),
     }
 }
 
-/// The addresses of `--join`. Not allowed together with `--peers`.
+/// Parses `--join`, which is mutually exclusive with `--peers`.
 pub(super) fn parse_join(
     join: Option<Vec<String>>,
     peers: &BTreeMap<ReplicaId, String>,
 ) -> Result<Vec<String>, ConfigError> {
-    // An empty variable of the environment counts as not set.
+    // Treat an empty environment variable as unset.
     let join: Vec<String> = join
         .unwrap_or_default()
         .iter()

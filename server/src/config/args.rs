@@ -1,4 +1,4 @@
-//! The flags of `trimtab serve`, before they are checked.
+//! The unvalidated `trimtab serve` flags.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,34 +9,34 @@ use serde::Deserialize;
 use crate::adapters::eureka::settings::ServicePattern;
 use crate::monitor::webhook::http_request::BodyFormat;
 
-/// The flags of `trimtab serve`. Each has an environment variable, and a key of the same name in
-/// the configuration file.
+/// Flags for `trimtab serve`. Each can also be set through an environment variable or the
+/// configuration file.
 #[derive(Args, Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServeArgs {
-    /// A TOML file with the same settings. Its keys have _ for -, such as data_dir
+    /// TOML configuration file. Keys are flag names with underscores, such as data_dir
     #[arg(long, env = "TRIMTAB_CONFIG", value_name = "FILE")]
     #[serde(skip)]
     pub config: Option<PathBuf>,
-    /// This replica's number in the cluster, from 1 [default: 1]
+    /// This replica's ID within the cluster, starting at 1 [default: 1]
     #[arg(long, env = "TRIMTAB_ID", value_name = "N")]
     pub id: Option<u64>,
-    /// The address to listen on [default: --advertise, else 127.0.0.1:7070]
+    /// Address to listen on [default: --advertise if set, or 127.0.0.1:7070]
     #[arg(long, env = "TRIMTAB_LISTEN", value_name = "IP:PORT")]
     pub listen: Option<SocketAddr>,
-    /// Serve xDS on this address, for gRPC's own xDS clients and Envoy [default: off]
+    /// Serve xDS on this address, for proxyless gRPC clients and Envoy [default: off]
     #[arg(long, env = "TRIMTAB_XDS", value_name = "IP:PORT")]
     pub xds: Option<SocketAddr>,
-    /// Serve DNS on this address over UDP and TCP; services have names such as catalog.trimtab
-    /// [default: off]
+    /// Serve DNS on this address over UDP and TCP, with names such as catalog.trimtab [default:
+    /// off]
     #[arg(long, env = "TRIMTAB_DNS", value_name = "IP:PORT")]
     pub dns: Option<SocketAddr>,
     /// Serve Eureka's REST API on this address, for Spring Cloud applications [default: off]
     #[arg(long, env = "TRIMTAB_EUREKA", value_name = "IP:PORT")]
     pub eureka: Option<SocketAddr>,
 
-    /// Let clients without TLS read and register these services over --eureka. A name can have one
-    /// *
+    /// Allow plaintext Eureka clients to read and register these services. Each name can contain
+    /// one * wildcard
     #[arg(
         long,
         env = "TRIMTAB_EUREKA_PLAINTEXT",
@@ -45,7 +45,7 @@ pub struct ServeArgs {
     )]
     pub eureka_plaintext: Option<Vec<ServicePattern>>,
 
-    /// List these services over --eureka, although their instances register in other ways
+    /// Expose these services to Eureka clients even though they don't register through Eureka
     #[arg(
         long,
         env = "TRIMTAB_EUREKA_EXPORT",
@@ -54,7 +54,7 @@ pub struct ServeArgs {
     )]
     pub eureka_export: Option<Vec<ServicePattern>>,
 
-    /// Forward the registrations of --eureka to the old Eureka server at this URL
+    /// Forward Eureka registrations to the existing Eureka server at this URL
     #[arg(
         long,
         env = "TRIMTAB_EUREKA_BRIDGE",
@@ -63,7 +63,7 @@ pub struct ServeArgs {
     )]
     pub eureka_bridge: Option<String>,
 
-    /// List the instances that these services have in the old Eureka server
+    /// Include these services' instances from the --eureka-bridge server
     #[arg(
         long,
         env = "TRIMTAB_EUREKA_IMPORT",
@@ -75,7 +75,7 @@ pub struct ServeArgs {
     /// Serve the console, the HTTP API, /metrics, /livez and /readyz on this address [default: off]
     #[arg(long, env = "TRIMTAB_HTTP", value_name = "IP:PORT")]
     pub http: Option<SocketAddr>,
-    /// Host names that clients use for --http. IP addresses, localhost and the host of --advertise
+    /// Additional hostnames to accept on --http. IP addresses, localhost and the --advertise host
     /// are always accepted
     #[arg(
         long,
@@ -84,11 +84,11 @@ pub struct ServeArgs {
         value_delimiter = ','
     )]
     pub http_hosts: Option<Vec<String>>,
-    /// The name on each page of the console, such as production-eu
+    /// Name shown in the console and webhook notifications, such as production-eu
     #[arg(long, env = "TRIMTAB_CLUSTER_NAME", value_name = "NAME")]
     pub cluster_name: Option<String>,
-    /// A link in the console, such as `Logs=https://logs.corp/?q={service}`. With {group},
-    /// {instance} or {host}, each instance has it. Repeat it for each link
+    /// Add a link to the console, such as `Logs=https://logs.corp/?q={service}`. Links that use
+    /// {group}, {instance} or {host} appear on each instance. Can be repeated
     #[arg(
         long,
         env = "TRIMTAB_CONSOLE_LINK",
@@ -96,11 +96,11 @@ pub struct ServeArgs {
         value_delimiter = '\n'
     )]
     pub console_link: Option<Vec<String>>,
-    /// The address at which other replicas and clients reach this replica [default: its entry in
-    /// --peers, else --listen]
+    /// Address that peers and clients use to reach this replica [default: its --peers entry, or
+    /// --listen]
     #[arg(long, env = "TRIMTAB_ADVERTISE", value_name = "HOST:PORT")]
     pub advertise: Option<String>,
-    /// All replicas of the cluster, including this one: 1=host:port,2=host:port,3=host:port
+    /// All replicas in the cluster, including this one: 1=host:port,2=host:port,3=host:port
     #[arg(
         long,
         env = "TRIMTAB_PEERS",
@@ -108,8 +108,8 @@ pub struct ServeArgs {
         value_delimiter = ','
     )]
     pub peers: Option<Vec<String>>,
-    /// Replicas of a running cluster to join. With an empty data directory, this replica waits
-    /// until `trimtab cluster add` adds it
+    /// Join the running cluster at these addresses. If its data directory is empty, this replica
+    /// waits to be added with `trimtab cluster add`
     #[arg(
         long,
         env = "TRIMTAB_JOIN",
@@ -117,38 +117,38 @@ pub struct ServeArgs {
         value_delimiter = ','
     )]
     pub join: Option<Vec<String>>,
-    /// The directory of the log and snapshots [default: trimtab-ID.data in this directory]
+    /// Directory for the Raft log and snapshots [default: ./trimtab-ID.data]
     #[arg(long, env = "TRIMTAB_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Take a snapshot and shorten the log after this many entries [default: 10000]
+    /// Take a snapshot and compact the log after this many entries [default: 10000]
     #[arg(long, env = "TRIMTAB_SNAPSHOT_COUNT", value_name = "ENTRIES")]
     pub snapshot_count: Option<u64>,
-    /// How long the leader may be silent before the other replicas replace it, from 500ms to 10s.
-    /// Raise it on all replicas if their machines or disks often stall [default: 500ms]
+    /// How long to wait for an unresponsive leader before electing a new one, from 500ms to 10s.
+    /// Increase it on all replicas if their machines or disks often stall [default: 500ms]
     #[arg(long, env = "TRIMTAB_ELECTION_TIMEOUT", value_name = "DURATION")]
     pub election_timeout: Option<String>,
-    /// The memory that this replica may use. Near it, the replica refuses new callers [default on
-    /// Linux: the limit of its container, else the memory of the machine]
+    /// Memory limit in MiB. The replica rejects new callers as it approaches the limit [default on
+    /// Linux: the container's limit, or the machine's memory]
     #[arg(long, env = "TRIMTAB_MEMORY_LIMIT", value_name = "MIB")]
     pub memory_limit: Option<usize>,
-    /// How long to delay the removal of instances when many stop their keepalives at once; 0s: no
-    /// delay [default: 60s]
+    /// How long to delay removals when many instances stop sending keepalives at the same time. Use
+    /// 0s to disable [default: 60s]
     #[arg(long, env = "TRIMTAB_MASS_EXPIRY_HOLD", value_name = "DURATION")]
     pub mass_expiry_hold: Option<String>,
-    /// Delay removals when more than this percentage of a service's instances stop their
-    /// keepalives. Also applies to those in one zone, or connected to one replica [default: 50]
+    /// Delay removals when more than this percentage of a service's instances stop sending
+    /// keepalives. Also applies per zone and per replica [default: 50]
     #[arg(long, env = "TRIMTAB_MASS_EXPIRY_PERCENT", value_name = "PERCENT")]
     pub mass_expiry_percent: Option<u32>,
-    /// Never delay the removal of fewer instances than this [default: 3]
+    /// Minimum number of expiring instances that triggers mass-expiry protection [default: 3]
     #[arg(long, env = "TRIMTAB_MASS_EXPIRY_MIN", value_name = "INSTANCES")]
     pub mass_expiry_min: Option<u32>,
-    /// The directory with `tls.crt`, `tls.key` and `ca.crt` of this replica. The flag is one of all
-    /// commands.
+    /// Directory containing this replica's `tls.crt`, `tls.key` and `ca.crt`. Set from the global
+    /// `--tls` flag.
     #[arg(skip)]
     pub tls: Option<PathBuf>,
-    /// Give a role to certificates that `trimtab cert` did not issue, for example
-    /// 'service/{name}=spiffe://corp/ns/shop/sa/{name}'. Or to the users of a proxy:
-    /// 'deployer/cart=group:shop'. Repeat it for each mapping
+    /// Assign a role to externally issued certificates, as in
+    /// 'service/{name}=spiffe://corp/ns/shop/sa/{name}', or to users behind a proxy, as in
+    /// 'deployer/cart=group:shop'. Can be repeated
     #[arg(
         long,
         env = "TRIMTAB_ROLE_MAPPING",
@@ -156,12 +156,12 @@ pub struct ServeArgs {
         value_delimiter = ','
     )]
     pub role_mapping: Option<Vec<String>>,
-    /// How long clients with an expired certificate may still read and keep instances registered;
-    /// 0s: not at all [default: as long as the certificate was valid, at most 72h]
+    /// How long clients can still read and renew leases after their certificate expires. Use 0s to
+    /// disable [default: the certificate's lifetime, up to 72h]
     #[arg(long, env = "TRIMTAB_EXPIRED_CERT_GRACE", value_name = "DURATION")]
     pub expired_cert_grace: Option<String>,
-    /// Refuse this identity, such as operator/eve, in addition to those of `trimtab auth revoke`.
-    /// For the start after a loss of data. Repeat it for each identity
+    /// Reject this identity, such as operator/eve, in addition to those revoked with
+    /// `trimtab auth revoke`. Useful when restarting after data loss. Can be repeated
     #[arg(
         long,
         env = "TRIMTAB_REVOKED",
@@ -169,8 +169,8 @@ pub struct ServeArgs {
         value_delimiter = ','
     )]
     pub revoked: Option<Vec<String>>,
-    /// Let these sources run rollouts, switches and teardowns, for Argo Rollouts. Only of services
-    /// whose instances are all theirs
+    /// Allow these sources to run rollouts, switches and teardowns, for Argo Rollouts. Only applies
+    /// to services whose instances all come from that source
     #[arg(
         long,
         env = "TRIMTAB_DEPLOYER_SOURCES",
@@ -178,45 +178,44 @@ pub struct ServeArgs {
         value_delimiter = ','
     )]
     pub deployer_sources: Option<Vec<String>>,
-    /// Write a JSON line to this file for each change, and for requests that a role may not send
-    /// [default: off]
+    /// Log every change and denied request to this file as JSON lines [default: off]
     #[arg(long, env = "TRIMTAB_AUDIT_LOG", value_name = "FILE")]
     pub audit_log: Option<PathBuf>,
-    /// Send the changes of rollouts and of critical alarms to the URL in this file. Set it on all
-    /// replicas [default: off]
+    /// Send rollout and critical alarm notifications to the URL in this file. Set it on every
+    /// replica [default: off]
     #[arg(long, env = "TRIMTAB_WEBHOOK_URL_FILE", value_name = "FILE")]
     pub webhook_url_file: Option<PathBuf>,
-    /// Sign these requests with the key in this file, as Standard Webhooks specifies
+    /// Sign webhook requests with the Standard Webhooks key in this file
     #[arg(long, env = "TRIMTAB_WEBHOOK_KEY_FILE", value_name = "FILE")]
     pub webhook_key_file: Option<PathBuf>,
-    /// Send the line in this file as the header Authorization of these requests
+    /// File containing the Authorization header value for webhook requests
     #[arg(long, env = "TRIMTAB_WEBHOOK_AUTHORIZATION_FILE", value_name = "FILE")]
     pub webhook_authorization_file: Option<PathBuf>,
-    /// With `text`, the body has only that field, for chat programs [default: full]
+    /// Webhook body format. `text` sends only the text field, for chat applications [default: full]
     #[arg(long, env = "TRIMTAB_WEBHOOK_FORMAT", value_name = "FORMAT")]
     pub webhook_format: Option<BodyFormat>,
-    /// The Prometheus server that answers the queries of rollouts [default: off]
+    /// Prometheus server to query during rollouts [default: off]
     #[arg(long, env = "TRIMTAB_PROMETHEUS", value_name = "URL")]
     pub prometheus: Option<String>,
-    /// A TOML file with the PromQL queries that `rollout start --query` can name. Set it on all
-    /// replicas
+    /// TOML file defining the PromQL queries available to `rollout start --query`. Set it on every
+    /// replica
     #[arg(long, env = "TRIMTAB_QUERIES", value_name = "FILE")]
     pub queries: Option<PathBuf>,
-    /// Let clients without a certificate read everything over --xds, --http and --dns
+    /// Give clients without a certificate full read access over --xds, --http and --dns
     #[arg(long, env = "TRIMTAB_ALLOW_ANONYMOUS")]
     pub allow_anonymous: bool,
-    /// Also accept connections without TLS, while a cluster moves to TLS. These clients can do
-    /// everything
+    /// Also accept plaintext connections while migrating to TLS. Plaintext clients have every
+    /// permission
     #[arg(long, env = "TRIMTAB_ALLOW_PLAINTEXT")]
     pub allow_plaintext: bool,
-    /// Allow addresses that other machines can reach, without TLS. Their processes can then do
-    /// everything
+    /// Allow listening on non-loopback addresses without TLS. Anyone who can connect has every
+    /// permission
     #[arg(long, env = "TRIMTAB_INSECURE")]
     pub insecure: bool,
 }
 
 impl ServeArgs {
-    /// Flags take precedence over the file.
+    /// Fills in unset flags from the configuration file.
     pub(super) fn or(self, file: ServeArgs) -> ServeArgs {
         ServeArgs {
             config: None,

@@ -1,14 +1,14 @@
-//! The settings of the console.
+//! Web console settings.
 
 use std::collections::BTreeMap;
 
 use super::error::{ConfigError, invalid};
 
-/// The name of the cluster, and links to other programs.
+/// The cluster name and external links shown in the console.
 #[derive(Clone, Debug, Default)]
 pub struct ConsoleSettings {
     pub(crate) cluster_name: String,
-    /// The template of each URL, by its title.
+    /// URL templates, keyed by link title.
     pub(crate) links: BTreeMap<String, String>,
 }
 
@@ -33,6 +33,6 @@ fn parse_link(link: &str) -> Result<(String, String), ConfigError> {
         return Ok((title.to_owned(), url.to_owned()));
     }
 
-    let rule = "must be TITLE=URL, with http:// or https://";
+    let rule = "must be TITLE=URL, where URL starts with http:// or https://";
     Err(invalid("--console-link", link, rule))
 }

@@ -1,25 +1,27 @@
-//! Errors in the settings.
+//! Configuration errors.
 
 use std::path::PathBuf;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    #[error("cannot read the configuration file {path}: {source}")]
+    #[error("failed to read configuration file {path}: {source}")]
     Read {
         path: PathBuf,
         source: std::io::Error,
     },
-    #[error("the configuration file {path} is not valid: {source}")]
+    #[error("invalid configuration file {path}: {source}")]
     Parse {
         path: PathBuf,
         source: Box<toml::de::Error>,
     },
-    #[error("{setting} is {value:?}: {rule}")]
+    #[error("invalid {setting} {value:?}: {rule}")]
     Invalid {
         setting: &'static str,
         value: String,
         rule: String,
     },
+    #[error("{setting} requires --tls")]
+    RequiresTls { setting: &'static str },
 }
 
 pub(crate) fn invalid(

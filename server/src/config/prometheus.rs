@@ -1,4 +1,4 @@
-//! The settings for the PromQL queries of rollouts: `--prometheus` and the file of `--queries`.
+//! Settings for PromQL queries in rollouts: `--prometheus` and the `--queries` file.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,20 +12,20 @@ use trimtab_rollout::{InvalidQuery, Queries, Query};
 
 use crate::config::error::{ConfigError, invalid};
 
-/// The window of a query that names none. `increase` needs two samples in a window, and Prometheus
-/// often scrapes every 15 or 30 seconds.
+/// Default query window. `increase` needs at least two samples, and scrape intervals of 15 or 30
+/// seconds are common.
 const DEFAULT_WINDOW: Duration = Duration::from_secs(60);
 
-/// Where rollouts send their queries, and which ones they may name.
+/// The Prometheus server and the queries available to rollouts.
 #[derive(Clone, Debug, Default)]
 pub struct PrometheusSettings {
-    /// The URL of instant queries.
+    /// The instant query endpoint.
     pub(crate) url: Uri,
-    /// The queries that rollouts may name. There are none without `--prometheus`.
+    /// The queries available to rollouts. Empty unless `--prometheus` is set.
     pub(crate) queries: Queries,
 }
 
-/// One table of the file.
+/// A table in the `--queries` file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Entry {
@@ -48,12 +48,12 @@ impl PrometheusSettings {
             (Some(url), None) => Err(invalid(
                 "--prometheus",
                 redact_url(url),
-                "it needs --queries",
+                "requires --queries",
             )),
             (None, Some(file)) => Err(invalid(
                 "--queries",
                 file.display().to_string(),
-                "it needs --prometheus",
+                "requires --prometheus",
             )),
             (Some(url), Some(file)) => Ok(Self {
                 url: query_url(url)?,
@@ -68,12 +68,11 @@ fn query_url(base: &str) -> Result<Uri, ConfigError> {
     let url = text.parse::<Uri>().ok().filter(|url| {
         matches!(url.scheme_str(), Some("http" | "https")) && !base.contains(['@', '?', '#'])
     });
-    let rule = "write a URL such as http://prometheus:9090, without a user name";
+    let rule = "expected a URL such as http://prometheus:9090, with no credentials or query string";
     url.ok_or_else(|| invalid("--prometheus", redact_url(base), rule))
 }
 
-/// The part of a URL that is safe to show in an error. A URL may have a password before its host,
-/// and a token in its query.
+/// Strips the credentials and query string from a URL so that it's safe to include in an error.
 fn redact_url(url: &str) -> &str {
     let url = url.rsplit('@').next().unwrap_or(url);
     url.split('?').next().unwrap_or(url)
@@ -92,7 +91,7 @@ fn read(path: &Path) -> Result<Queries, ConfigError> {
 
     let queries = entries.into_iter().map(|(name, entry)| {
         let query = parse(&name, &entry)
-            .map_err(|rule| invalid("a query of --queries", &name, rule.to_string()))?;
+            .map_err(|rule| invalid("--queries entry", &name, rule.to_string()))?;
         Ok((name, query))
     });
     queries.collect()
@@ -101,16 +100,17 @@ fn read(path: &Path) -> Result<Queries, ConfigError> {
 /// Why an entry in the `--queries` file is invalid.
 #[derive(Debug, thiserror::Error)]
 enum EntryError {
-    #[error("its name must be 1 to 63 of [A-Za-z0-9._-]")]
+    #[error("the name must be 1 to 63 characters from [A-Za-z0-9._-]")]
     Name(#[source] Invalid),
-    #[error("its window must be a time such as \"30s\"")]
+    #[error("the window must be a duration such as \"30s\"")]
     Window(#[source] humantime::DurationError),
     #[error(transparent)]
     Query(#[from] InvalidQuery),
 }
 
 fn parse(name: &str, entry: &Entry) -> Result<Query, EntryError> {
-    // The rule for groups makes a name safe to print, and easy to write in a shell.
+    // Reuse group name validation, which ensures that a name is safe to print and easy to type in a
+    // shell.
     GroupName::parse(name).map_err(EntryError::Name)?;
 
     let window = match &entry.window {

@@ -1,4 +1,4 @@
-//! Tests of valid and invalid settings.
+//! Configuration validation tests.
 
 use super::*;
 
@@ -11,14 +11,14 @@ fn peers(list: &str) -> Option<Vec<String>> {
 }
 
 fn error_message(args: ServeArgs) -> String {
-    args.resolve().expect_err("must be refused").to_string()
+    args.resolve().expect_err("should be rejected").to_string()
 }
 
 #[test]
-fn configuration_in_deploy_is_valid() {
+fn packaged_configuration_is_valid() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/trimtab.toml");
     let mut settings = read_file(path.as_ref()).expect("known settings");
-    // The directory exists only on the machine of a replica.
+    // The TLS directory only exists on a deployed replica.
     assert!(settings.tls.take().is_some());
     settings.insecure = true;
     assert_eq!(settings.check().expect("valid").members.len(), 3);
@@ -34,7 +34,7 @@ fn no_arguments_mean_one_replica_on_loopback() {
 }
 
 #[test]
-fn listen_address_must_match_the_member_address() {
+fn listen_address_defaults_to_the_member_address() {
     let config = ServeArgs {
         id: Some(2),
         peers: peers("1=127.0.0.1:7071,2=127.0.0.1:7072"),
@@ -64,7 +64,7 @@ fn public_listen_address_needs_a_flag() {
 }
 
 #[test]
-fn contradictions_are_refused_with_the_value() {
+fn conflicting_settings_are_rejected() {
     let absent = ServeArgs {
         id: Some(4),
         peers: peers("1=127.0.0.1:1,2=127.0.0.1:2"),
@@ -75,12 +75,12 @@ fn contradictions_are_refused_with_the_value() {
         peers: peers("1=127.0.0.1:1,1=127.0.0.1:2"),
         ..args()
     };
-    assert!(error_message(twice).contains("each replica once"));
+    assert!(error_message(twice).contains("duplicate replica ID"));
     let shared = ServeArgs {
         peers: peers("1=127.0.0.1:1,2=127.0.0.1:1"),
         ..args()
     };
-    assert!(error_message(shared).contains("replica 1 has this address"));
+    assert!(error_message(shared).contains("already used by replica 1"));
     let no_port = ServeArgs {
         peers: peers("1=localhost"),
         ..args()
@@ -91,7 +91,7 @@ fn contradictions_are_refused_with_the_value() {
         peers: peers("1=127.0.0.1:1"),
         ..args()
     };
-    assert!(error_message(disagreeing).contains("must be the same"));
+    assert!(error_message(disagreeing).contains("must match replica 1's address"));
     let unspecified = ServeArgs {
         listen: "0.0.0.0:7070".parse().ok(),
         insecure: true,
@@ -101,7 +101,7 @@ fn contradictions_are_refused_with_the_value() {
 }
 
 #[test]
-fn flags_win_over_the_file_and_unknown_keys_are_refused() {
+fn flags_win_over_the_file_and_unknown_keys_are_rejected() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let path = directory.path().join("trimtab.toml");
     std::fs::write(
@@ -144,7 +144,7 @@ fn flags_win_over_the_file_and_unknown_keys_are_refused() {
 }
 
 #[test]
-fn public_or_duplicate_listen_address_is_refused() {
+fn public_or_duplicate_listen_address_is_rejected() {
     let listeners = |dns: &str, http: &str, insecure| {
         let args = ServeArgs {
             xds: "127.0.0.1:7080".parse().ok(),
@@ -156,17 +156,17 @@ fn public_or_duplicate_listen_address_is_refused() {
         args.resolve().map_err(|error| error.to_string())
     };
     let exposed = listeners("0.0.0.0:53", "", false).expect_err("exposed");
-    assert!(exposed.starts_with("--dns") && exposed.contains("--insecure"));
+    assert!(exposed.starts_with("invalid --dns") && exposed.contains("--insecure"));
     assert!(listeners("0.0.0.0:53", "", true).is_ok());
     let same = listeners("127.0.0.1:53", "127.0.0.1:53", false).expect_err("taken");
-    assert!(same.contains("--dns has this address"), "{same}");
+    assert!(same.contains("already used by --dns"), "{same}");
     assert!(listeners("127.0.0.1:7070", "", false).is_err());
     assert!(listeners("127.0.0.1:7080", "", false).is_err());
     assert!(listeners("127.0.0.1:0", "127.0.0.1:0", false).is_ok());
 }
 
 #[test]
-fn memory_limit_in_bytes_is_refused() {
+fn memory_limit_in_bytes_is_rejected() {
     let error = error_message(ServeArgs {
         memory_limit: Some(1 << 30),
         ..args()
@@ -175,7 +175,7 @@ fn memory_limit_in_bytes_is_refused() {
 }
 
 #[test]
-fn invalid_mass_expiry_setting_is_refused_with_its_value() {
+fn invalid_mass_expiry_setting_is_rejected_with_its_value() {
     let error_message = |hold: &str, percent, min| {
         error_message(ServeArgs {
             mass_expiry_hold: Some(hold.to_owned()),
@@ -187,7 +187,7 @@ fn invalid_mass_expiry_setting_is_refused_with_its_value() {
     for (error, expected) in [
         (
             error_message("soon", 50, 3),
-            "--mass-expiry-hold is \"soon\"",
+            "invalid --mass-expiry-hold \"soon\"",
         ),
         (error_message("61m", 50, 3), "at most 1h"),
         (error_message("1s", 100, 3), "--mass-expiry-hold 0s"),

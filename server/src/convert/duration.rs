@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-/// Converts a duration for a message. Durations that are too long for a message become the longest
-/// one that it can have.
+/// Converts a duration to protobuf, saturating on overflow.
 pub(crate) fn duration(duration: Duration) -> prost_types::Duration {
     prost_types::Duration::try_from(duration).unwrap_or(prost_types::Duration {
         seconds: i64::MAX,

@@ -3,14 +3,14 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
-/// The size of the header, which has a compression flag and the length of the message.
+/// Size of the gRPC frame header, which contains a compression flag and the message length.
 pub(crate) const FRAME_HEADER_BYTES: usize = 5;
 
-/// Encodes a message with its header.
+/// Encodes a message as a gRPC frame.
 pub(crate) fn frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = frame_header(length);
-    // Cannot fail: the buffer has the right capacity.
+    // Encoding can't fail because the buffer was sized for the message.
     let _ = message.encode(&mut bytes);
     bytes.freeze()
 }
@@ -24,12 +24,12 @@ pub(crate) fn frame_with(framed: &Bytes, field: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
-/// A buffer with the header of a message of this length.
+/// Returns a buffer containing the frame header, with room for a `length`-byte message.
 fn frame_header(length: usize) -> BytesMut {
     let mut bytes = BytesMut::with_capacity(FRAME_HEADER_BYTES + length);
-    // The flag 0 means that the message is not compressed.
+    // Compression flag: uncompressed.
     bytes.put_u8(0);
-    // Limits keep messages far below 4 GiB.
+    // Registry limits keep messages far below 4 GiB.
     bytes.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     bytes
 }

@@ -66,8 +66,10 @@ pub(crate) fn lease_key(lease: &v1::LeaseRef) -> Result<LeaseKey, Invalid> {
     })
 }
 
-/// Converts a registration. `tls_identity` is the identity of the client, if the instance serves
-/// TLS. The writer of instances adds what else the client has proved.
+/// Converts a registration request.
+///
+/// `tls_identity` is the client's identity if the instance serves TLS. The instance writer fills in
+/// the other fields that depend on authentication.
 pub(crate) fn register(
     request: v1::RegisterRequest,
     tls_identity: Option<&str>,
@@ -126,23 +128,25 @@ pub(crate) fn register(
     Ok(RegisterBatch { first, others })
 }
 
-/// Reads the name of a service that may be new. Callers address one group as `GROUP.SERVICE`, so a
-/// name with a dot could get the callers of another service. The name `trimtab` is refused too: it
-/// is the DNS zone, and `catalog.trimtab` must not look like a group of such a service.
+/// Parses the name of a service that may be about to be created.
+///
+/// Dots are rejected because callers address a group as `GROUP.SERVICE`, so a dotted name could
+/// capture another service's traffic. The DNS zone name `trimtab` is reserved so that
+/// `catalog.trimtab` can't be mistaken for a group.
 pub(crate) fn new_service(name: &str) -> Result<ServiceName, Invalid> {
     let service = ServiceName::parse(name)?;
     let rule = match service.as_str() {
-        "trimtab" => "must not be trimtab, which is the DNS zone",
+        "trimtab" => "must not be trimtab (reserved for the DNS zone)",
         name if name.contains('.') => {
-            "must have no dot: callers use GROUP.SERVICE for one group of a service"
+            "must not contain a dot (reserved for GROUP.SERVICE)"
         }
         _ => return Ok(service),
     };
     Err(Invalid::new("service", service, rule))
 }
 
-/// Converts the part that differs between instances of one request. Errors name their field as a
-/// part of `parent`.
+/// Converts the per-instance fields of a registration. Field paths in errors are prefixed with
+/// `parent`.
 fn batch_instance(
     parent: &str,
     id: &str,
@@ -159,8 +163,8 @@ fn batch_instance(
         }
     };
 
-    // The address is checked before the id. It is also the default id, so a bad address would
-    // otherwise be reported as a bad id.
+    // Validate the address first. It doubles as the default ID, so a bad address would otherwise be
+    // reported as a bad ID.
     let address = Address::parse(address).map_err(at("address"))?;
     Ok(BatchInstance {
         id: InstanceId::parse(id).map_err(at("id"))?,
@@ -169,14 +173,14 @@ fn batch_instance(
     })
 }
 
-/// Converts a duration to milliseconds. A negative duration becomes 0, which no TTL may be.
+/// Converts a duration to milliseconds. Negative durations become 0, which fails TTL validation.
 fn millis(duration: &prost_types::Duration) -> u64 {
     trimtab_proto::duration::parse(duration).map_or(0, |duration| {
         u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
     })
 }
 
-/// Converts a change of status.
+/// Converts a status change.
 pub(crate) fn set_status(
     request: &v1::SetStatusRequest,
     at: Timestamp,

@@ -113,8 +113,8 @@ fn parse_outliers(wire: v1::OutlierPolicy) -> Result<OutlierPolicy, Invalid> {
     })
 }
 
-/// Converts a duration to milliseconds. An unset duration is 0. Others are rounded up, so that a
-/// small value does not become 0.
+/// Converts a duration to milliseconds, rounding up so that only an unset or zero duration
+/// becomes 0.
 fn millis(field: &str, wire: Option<Duration>) -> Result<u64, Invalid> {
     let Some(wire) = wire else {
         return Ok(0);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn value_out_of_range_is_refused_with_field_value_and_rule() {
+    fn value_out_of_range_is_rejected_with_field_value_and_rule() {
         type Mutation = fn(&mut v1::RoutePolicy);
         let cases: [(Mutation, &str); 9] = [
             (

@@ -1,4 +1,4 @@
-//! Converts requests about rollouts, and their plans.
+//! Converts rollout requests and plans.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -57,7 +57,7 @@ pub(crate) fn update_rollout(
 
     let service = ServiceName::parse(&request.service)?;
 
-    // On the wire, the id 0 and an empty group mean that the request expects no particular one.
+    // On the wire, an ID of 0 matches any rollout and an empty group matches any group.
     let expected_id = (request.expected_id != 0).then_some(Revision(request.expected_id));
     let group = match request.group.as_str() {
         "" => None,
@@ -75,7 +75,7 @@ pub(crate) fn update_rollout(
     })
 }
 
-/// Fills in the defaults, and checks the plan before it gets into the log.
+/// Fills in defaults and validates the plan before it's written to the log.
 fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
     let default = Plan::default();
     let if_held = match v1::IfHeld::try_from(wire.if_held) {
@@ -92,8 +92,8 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         check_bake(&wire)?;
     }
 
-    // Each rollout ends with all calls, so a request may name 100 % as its last step. A stored plan
-    // has only the steps before that end.
+    // Every rollout ends at 100%. Requests may list that step explicitly, but stored plans leave it
+    // implicit.
     let mut steps = wire.steps_basis_points;
     if steps.len() > 1 && steps.last() == Some(&WHOLE) {
         steps.pop();
@@ -160,7 +160,7 @@ fn sorted_and_unique(mut entries: Vec<String>) -> Vec<String> {
     entries
 }
 
-/// Refuses the options that a bake would ignore.
+/// Rejects options that a bake would ignore.
 fn check_bake(wire: &v1::RolloutPlan) -> Result<(), Invalid> {
     let options = [
         ("steps", !wire.steps_basis_points.is_empty()),
@@ -171,15 +171,15 @@ fn check_bake(wire: &v1::RolloutPlan) -> Result<(), Invalid> {
         ("teardown_after", wire.teardown_after.is_some()),
     ];
     match options.into_iter().find(|(_, is_set)| *is_set) {
-        Some((field, _)) => Err(Invalid::new(field, "set", "must be unset with is_bake")),
+        Some((field, _)) => Err(Invalid::new(field, "set", "must be unset when is_bake is true")),
         None => Ok(()),
     }
 }
 
-/// Returns the last [`CHECK_OUTPUT_BYTES_MAX`] bytes of a text, with only printable characters and
-/// line breaks.
+/// Returns the last [`CHECK_OUTPUT_BYTES_MAX`] bytes of `text`, keeping only printable characters
+/// and newlines.
 fn printable_tail(text: &str) -> String {
-    // The cut must not split a character, so it moves to the next boundary between characters.
+    // Advance to the next character boundary to avoid splitting a UTF-8 sequence.
     let mut starts = text.len().saturating_sub(CHECK_OUTPUT_BYTES_MAX)..=text.len();
     let end = starts
         .find_map(|start| text.get(start..))
@@ -204,7 +204,7 @@ fn unknown(field: &str, number: i32) -> Invalid {
     Invalid::new(
         field,
         number,
-        "must be a value that this release of trimtab knows",
+        "must be a value supported by this release of trimtab",
     )
 }
 

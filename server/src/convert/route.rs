@@ -1,4 +1,4 @@
-//! Converts routes, their changes and their history.
+//! Converts routes, route changes and history.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub(crate) fn route(route: &Route) -> v1::Route {
     }
 }
 
-/// The route that instances keep, in case the registry loses its data.
+/// Returns the copy of the route that instances keep in case the registry loses its data.
 pub(crate) fn known_route(cluster_id: u64, view: &ServiceView) -> v1::KnownRoute {
     let rolled_back = view
         .groups
@@ -99,7 +99,8 @@ pub(crate) fn group_state(state: GroupState) -> v1::GroupState {
 
 pub(crate) fn change(change: &RouteChange) -> v1::RouteChange {
     let kind = match change.kind {
-        // A guessed route has the cluster id 0. Nothing was recovered, so it counts as created.
+        // Cluster ID 0 marks a route that was guessed rather than recovered, so report it as
+        // created.
         ChangeKind::Created | ChangeKind::Recovered { cluster: 0, .. } => v1::ChangeKind::Created,
         ChangeKind::Canary => v1::ChangeKind::Canary,
         ChangeKind::Shift => v1::ChangeKind::Shift,
@@ -143,7 +144,7 @@ pub(crate) fn cluster_change(change: &ClusterChange) -> v1::ClusterChange {
     }
 }
 
-/// Instances of a service that operators drained.
+/// Returns the service's instances that an operator has drained.
 pub(crate) fn drained(service: &Service) -> Vec<v1::DrainedInstance> {
     let drains = service.drains().map(|(id, drain)| v1::DrainedInstance {
         instance_id: id.to_string(),
@@ -175,7 +176,7 @@ fn revision(revision: Option<u64>) -> Option<Revision> {
     revision.map(Revision)
 }
 
-/// Converts the options of a change. `identity` is the identity of the client.
+/// Converts change options, attributing the change to the client's `identity`.
 pub(super) fn change_options(
     options: Option<v1::ChangeOptions>,
     identity: Identity,
@@ -241,7 +242,7 @@ fn service_shift(wire: v1::ServiceShift) -> Result<ServiceShift, Invalid> {
             return Err(Invalid::new(
                 "target",
                 "",
-                "must be one of weights, switch_to and canary where there is no policy and no rules",
+                "must be weights, switch_to or canary unless policy or rules is set",
             ));
         }
     };
@@ -256,7 +257,7 @@ fn service_shift(wire: v1::ServiceShift) -> Result<ServiceShift, Invalid> {
     })
 }
 
-/// Converts weights. A group with weight 0 is left out.
+/// Converts weights, omitting groups with zero weight.
 fn weights(wire: &[v1::GroupWeight]) -> Result<Weights, Invalid> {
     let mut weights = Vec::with_capacity(wire.len());
     for weight in wire {
@@ -318,7 +319,7 @@ pub(crate) fn teardown(
             return Err(Invalid::new(
                 "group",
                 group,
-                "must be unset with replaced_by",
+                "must be unset when replaced_by is set",
             ));
         }
     };
@@ -356,7 +357,7 @@ pub(crate) fn adjust(
             Adjustment::Drain(request.drain_for.map(parse).transpose()?)
         }
         Some(WireAdjustment::Drain(false)) => Adjustment::Undrain,
-        // The capacity 0 ends the override, so that the registered capacity applies again.
+        // A capacity of 0 clears the override and restores the registered capacity.
         Some(WireAdjustment::Capacity(0)) => Adjustment::Capacity(None),
         Some(WireAdjustment::Capacity(capacity)) => {
             Adjustment::Capacity(Some(Capacity::new(capacity)?))
@@ -365,7 +366,7 @@ pub(crate) fn adjust(
             return Err(Invalid::new(
                 "adjustment",
                 "",
-                "must be one of drain and capacity",
+                "must be drain or capacity",
             ));
         }
     };

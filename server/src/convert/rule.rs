@@ -1,4 +1,4 @@
-//! Converts the rules of a route.
+//! Converts routing rules.
 
 use trimtab_proto::v1::{self, named_value};
 use trimtab_registry::name::GroupName;
@@ -48,7 +48,7 @@ fn parse_rule(wire: v1::Rule) -> Result<Rule, Invalid> {
         }
         Some(v1::rule::Condition::PathPrefix(prefix)) => Condition::PathPrefix(prefix),
         None => {
-            let rule = "must be one of header, cookie and path_prefix";
+            let rule = "must be header, cookie or path_prefix";
             return Err(Invalid::new("rules.condition", "", rule));
         }
     };
@@ -65,7 +65,7 @@ fn parse_value(field: &str, wire: Option<named_value::Value>) -> Result<ValueMat
         Some(named_value::Value::Prefix(prefix)) => Ok(ValueMatch::Prefix(prefix)),
         Some(named_value::Value::Present(true)) => Ok(ValueMatch::Present),
         Some(named_value::Value::Present(false)) | None => {
-            let rule = "must have the value exact, prefix, or present = true";
+            let rule = "must set exact, prefix or present = true";
             Err(Invalid::new(field, "", rule))
         }
     }

@@ -1,4 +1,4 @@
-//! Converts the messages of sources.
+//! Converts source sync and management messages.
 
 use std::time::UNIX_EPOCH;
 
@@ -50,7 +50,7 @@ pub(crate) fn synced_instance(
     })
 }
 
-/// Converts the end of a program. `None` if it has no valid time.
+/// Converts a process exit, returning `None` if its timestamp is missing or invalid.
 fn parse_exit(wire: &v1::ProcessExit) -> Option<Exit> {
     let at = wire.at()?.duration_since(UNIX_EPOCH).ok()?;
     Some(Exit {
@@ -59,7 +59,7 @@ fn parse_exit(wire: &v1::ProcessExit) -> Option<Exit> {
     })
 }
 
-/// Converts what a source reports about a service of a lost cluster.
+/// Converts the service state that a source remembers from a lost cluster.
 pub(crate) fn reported_service(
     wire: v1::KnownService,
     at: Timestamp,

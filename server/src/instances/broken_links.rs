@@ -1,7 +1,7 @@
-//! Removes the instances of a link that has been broken for long, while this replica leads.
+//! Removes the instances imported by a link once it has been down for 10 minutes.
 //!
-//! Their addresses may belong to other services by then. But as long as no local instance is ready,
-//! old addresses are better than none, so these instances stay.
+//! By then, their addresses may have been reassigned to other services. They are kept if the
+//! service has no ready local instance, since a stale address is better than none.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ const RETENTION: Duration = Duration::from_secs(600);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs for one term of this replica as the leader.
+/// Checks for broken links for the duration of one leader term.
 pub(super) async fn run(instances: Arc<Instances>, cluster: Arc<Cluster>, term: u64) {
     let mut ticks = ticks(CHECK_INTERVAL);
     loop {
@@ -48,9 +48,9 @@ pub(super) async fn run(instances: Arc<Instances>, cluster: Arc<Cluster>, term: 
             for removal in removals {
                 let service = removal.service.clone();
                 match cluster.raft.propose(Command::SyncInstances(removal)).await {
-                    Ok(_) => info!(%link, %service, "removed the instances of a broken link"),
+                    Ok(_) => info!(%link, %service, "removed instances imported by a broken link"),
                     Err(error) => {
-                        debug!(%link, %service, %error, "the instances of a broken link stay")
+                        debug!(%link, %service, %error, "failed to remove instances imported by a broken link")
                     }
                 }
             }
@@ -58,7 +58,8 @@ pub(super) async fn run(instances: Arc<Instances>, cluster: Arc<Cluster>, term: 
     }
 }
 
-/// The command that removes the instances of a link from a service, if the service can do without.
+/// Returns the command that removes `link`'s instances from `service`, or `None` if there are none
+/// or the service can't be served locally.
 fn removal(service: &Service, link: &SourceName, term: u64) -> Option<SyncInstances> {
     let remove: Vec<_> = service
         .instances()

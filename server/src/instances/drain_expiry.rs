@@ -1,8 +1,8 @@
-//! Ends operators' drains when their time is over. Each replica counts this time, and the leader
-//! ends the drains.
+//! Undrains instances when an operator's timed drain expires.
 //!
-//! The wall clock counts only for drains that are older than the process. So a clock that jumps
-//! neither ends a drain nor extends it.
+//! Every replica tracks the deadlines, but only the leader acts on them. Deadlines use the
+//! monotonic clock, so a wall clock jump neither shortens nor extends a drain. The wall clock is
+//! only used at startup, for drains that predate the process.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::wall_clock;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until it is cancelled.
+/// Expires drains until the task is canceled or Raft stops.
 pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut status = cluster.raft.status();
     if status.wait_for(|status| status.caught_up).await.is_err() {
@@ -37,8 +37,8 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
         let elapsed = started.elapsed();
         let now = wall_clock::now();
         let checked = cluster.raft.read(move |registry| {
-            // Each command has the revision of this check. So it cannot end a drain that is renewed
-            // afterwards.
+            // Each command is pinned to the current revision, so it can't cancel a drain that is
+            // renewed in the meantime.
             let undrain = |(service, instance)| registry.undrain(service, instance, now);
             let due = deadlines.update(registry, elapsed).into_iter().map(undrain);
             (deadlines, due.collect::<Vec<_>>())
@@ -56,18 +56,18 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
             let instance = undrain.instance.clone();
             let proposed = cluster.raft.propose(Command::AdjustInstance(undrain));
             match proposed.await {
-                Ok(_) => info!(%service, %instance, "drain ended: its time is over"),
-                Err(error) => debug!(%service, %instance, %error, "drain not ended yet"),
+                Ok(_) => info!(%service, %instance, "drain expired"),
+                Err(error) => debug!(%service, %instance, %error, "failed to expire drain; retrying"),
             }
         }
     }
 }
 
-/// When drains end, as time since the first check.
+/// Drain deadlines, as offsets from the first check.
 #[derive(Debug, Default)]
 struct DrainDeadlines(HashMap<DrainKey, Duration>);
 
-/// Identifies a drain that has an end. A renewed drain has other times, so it counts as a new one.
+/// Identifies a timed drain. Renewing a drain changes its timestamps, and therefore its key.
 #[derive(Debug, Eq, Hash, PartialEq)]
 struct DrainKey {
     service: ServiceName,
@@ -77,7 +77,7 @@ struct DrainKey {
 }
 
 impl DrainDeadlines {
-    /// Computes the ends of the drains that are older than this process.
+    /// Computes deadlines for the drains that predate this process.
     fn at_start(registry: &Registry, now: Timestamp) -> Self {
         let mut deadlines = HashMap::new();
         for drain in drains(registry) {
@@ -87,8 +87,7 @@ impl DrainDeadlines {
         Self(deadlines)
     }
 
-    /// Adds new drains, and removes those that have ended. Returns the instances whose drain is
-    /// over.
+    /// Syncs the deadlines with `registry` and returns the instances whose drain has expired.
     fn update(&mut self, registry: &Registry, now: Duration) -> Vec<(ServiceName, InstanceId)> {
         let known = std::mem::take(&mut self.0);
         let mut due = Vec::new();
@@ -137,7 +136,7 @@ mod tests {
         assert!(applied.outcome.is_ok(), "{:?}", applied.outcome);
     }
 
-    /// The last ready instance cannot be drained.
+    /// Registers two instances, because the last ready instance can't be drained.
     fn with_two_instances() -> Registry {
         let mut registry = Registry::new();
         for instance in ["i1", "i2"] {
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_lasts_for_its_time_whatever_the_clocks_show() {
+    fn drain_duration_ignores_clock_skew() {
         let mut registry = with_two_instances();
         let mut deadlines =
             DrainDeadlines::at_start(&registry, Timestamp::from_millis(9 * HOUR_MS));
@@ -173,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_that_is_older_than_the_process_lasts_for_its_rest() {
+    fn drain_keeps_its_remaining_time_across_restarts() {
         let mut registry = with_two_instances();
         drain(&mut registry, Timestamp::from_millis(5 * HOUR_MS));
         for (now_ms, rest_ms) in [

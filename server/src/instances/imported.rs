@@ -1,15 +1,15 @@
-//! The instances that an adapter lists for its callers, although they are not registered here.
+//! Tracks instances that an adapter imports from another registry without registering them here.
 
 use std::collections::BTreeMap;
 
 use trimtab_registry::name::ServiceName;
 
-/// What the adapter has last read from the other registry.
+/// The result of the adapter's latest read from the other registry.
 #[derive(Debug, Default)]
 pub struct ImportStatus {
-    /// For each service with such instances, a sentence that says where they are.
+    /// A warning for each service with imported instances, saying where they are registered.
     pub(crate) warnings: BTreeMap<ServiceName, String>,
-    /// The alarm of this replica, while it cannot use the other registry.
+    /// The alarm to report while this replica can't use the other registry.
     pub(crate) alarm: Option<trimtab_proto::v1::Alarm>,
 }
 

@@ -1,15 +1,16 @@
-//! The leases of instances: their last keepalives, and which leases expire. The leader decides.
+//! Instance leases: keepalive tracking and expiry.
 //!
-//! A lease becomes SUSPECT two thirds of its TTL after the last keepalive. It becomes SUSPECT
-//! earlier if no keepalive follows one of these events: its keepalive stream broke, or another
-//! process registered the address of the instance. It expires when its TTL is over, and only if it
-//! was SUSPECT before.
+//! A lease becomes suspect after two thirds of its TTL without a keepalive. A shorter grace period
+//! applies when its keepalive stream breaks or another process registers the same address. The
+//! lease expires after the full TTL, and always becomes suspect first.
 //!
-//! Deadlines are in memory, and only the leader checks them. It proposes the results as
-//! [`trimtab_registry::command::Command::ExpireLeases`]; they take effect when that command is
-//! applied. A new leader does not know earlier keepalives, so each lease gets a full TTL.
+//! Instances send keepalives to any replica (`keepalive`), and followers batch them to the leader
+//! (`forward`). The leader checks its in-memory deadlines and proposes
+//! [`trimtab_registry::command::Command::ExpireLeases`], which takes effect once applied. A new
+//! leader hasn't seen earlier keepalives, so it gives each lease a full TTL.
 //!
-//! Nothing here reads a clock: each call has the [`LeaseTime`] as an argument.
+//! [`Leases`] and [`Lessor`] take time as an argument instead of reading a clock, which lets the
+//! simulation drive them. In production, `lessor_task` does.
 
 use std::time::Duration;
 
@@ -32,24 +33,23 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-/// Settings of lease expiry.
+/// Lease expiry settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseSettings {
-    /// Time after a keepalive stream broke in which the instance must send a keepalive to another
-    /// replica. Otherwise it becomes SUSPECT.
+    /// How long an instance has to send a keepalive after its stream breaks, before it becomes
+    /// suspect.
     pub break_grace: Duration,
-    /// When another process registered the address of an instance, the instance must send a
-    /// keepalive within this time.
+    /// How long an instance has to send a keepalive after another process registers its address.
     pub address_grace: Duration,
-    /// Mass-expiry protection delays removals for this time at most. Zero turns it off.
+    /// Maximum time that mass-expiry protection delays a removal. Zero disables protection.
     pub mass_expiry_hold: Duration,
-    /// Mass-expiry protection starts when more than this percentage of the instances of a service,
-    /// a zone or a replica are silent.
+    /// Mass-expiry protection starts when more than this percentage of a service's instances stop
+    /// sending keepalives, whether overall, in one zone or through one replica.
     pub mass_expiry_percent: u32,
-    /// Minimum number of silent instances for mass-expiry protection. One or two instances may have
-    /// ended on their own.
+    /// Minimum number of stale instances that triggers mass-expiry protection, since one or two may
+    /// simply have crashed.
     pub mass_expiry_min: u32,
-    /// Time after which a proposal without a result is made again.
+    /// How long to wait for a proposal to be applied before retrying it.
     pub retry: Duration,
 }
 

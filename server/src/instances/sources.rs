@@ -1,4 +1,8 @@
-//! The streams of sources on the leader, and which one of each source is active.
+//! Tracks the streams that sources open to the leader.
+//!
+//! A source may have several streams for redundancy, but only the active one may write. A standby
+//! takes over when the active stream closes or stops sending healthy heartbeats. A leader change
+//! invalidates every stream.
 
 pub(crate) mod writer;
 
@@ -14,11 +18,11 @@ use trimtab_registry::source::{Namespace, SourceName};
 use crate::convert;
 use crate::raft::status::ConsensusStatus;
 
-/// Another stream may replace the active one if that has sent no healthy heartbeat for this time. A
-/// heartbeat is healthy if it reports no problem.
+/// How long the active stream may go without a healthy heartbeat (one that reports no problem)
+/// before a standby can replace it.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The streams of all sources. Empty on a replica that does not lead.
+/// The open streams for every source. Empty unless this replica is the leader.
 #[derive(Debug, Default)]
 pub struct SourceStreams(Mutex<Option<LeaderState>>);
 
@@ -34,10 +38,10 @@ struct LeaderState {
 struct Source {
     streams: BTreeMap<u64, Stream>,
     active: Option<u64>,
-    /// The time of the last healthy heartbeat on any stream of the source.
+    /// When any of the source's streams last sent a healthy heartbeat.
     healthy_at: Option<Instant>,
-    /// Held while a set is compared and written. So a new active stream sees all writes of the
-    /// stream that it replaces.
+    /// Held while diffing and writing an instance set, so that a newly active stream sees all of
+    /// its predecessor's writes.
     write_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -47,7 +51,7 @@ struct Stream {
     last_seen: Instant,
     healthy_at: Option<Instant>,
     problem: String,
-    /// The watched namespaces. The value is `None` if the stream can read the namespace.
+    /// The watched namespaces, each with its read failure, if any.
     namespaces: BTreeMap<Namespace, Option<ReadFailure>>,
 }
 
@@ -58,7 +62,6 @@ struct ReadFailure {
     since: Instant,
 }
 
-/// Identifies a stream.
 #[derive(Clone, Debug)]
 pub(crate) struct StreamKey {
     pub(crate) source: SourceName,
@@ -66,16 +69,16 @@ pub(crate) struct StreamKey {
     id: u64,
 }
 
-/// Why a stream has ended.
+/// Why a stream was closed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum CloseReason {
     NotLeader,
-    /// Another stream has become active in its place.
+    /// Another stream has taken over as the active one.
     Replaced,
 }
 
 impl SourceStreams {
-    /// Ends all streams of an earlier term.
+    /// Invalidates the streams from earlier terms.
     pub(crate) fn role_changed(&self, now: Instant, status: &ConsensusStatus) {
         let term = (status.is_leader() && status.is_caught_up_leader).then_some(status.term);
         self.set_leader_term(now, term);
@@ -93,7 +96,7 @@ impl SourceStreams {
         }
     }
 
-    /// Adds a stream that is not active yet.
+    /// Adds a stream, initially as a standby.
     pub(crate) fn open(
         &self,
         now: Instant,
@@ -126,12 +129,12 @@ impl SourceStreams {
     }
 
     pub(crate) fn close(&self, key: &StreamKey) {
-        // The error is ignored: a stream that has ended is not in the table any more.
+        // An error just means that the stream was already removed.
         let _ = self.with_source(key, |source| source.streams.remove(&key.id));
     }
 
-    /// Records a heartbeat. `problem` is empty if there is none. Returns whether the stream is
-    /// active.
+    /// Records a heartbeat and returns whether the stream is active. An empty `problem` means
+    /// healthy.
     pub(crate) fn heartbeat(
         &self,
         now: Instant,
@@ -155,15 +158,15 @@ impl SourceStreams {
         })
     }
 
-    /// Records the watched namespaces, each with its problem or an empty text.
+    /// Records the namespaces that a stream watches. Each maps to its read error, or to an empty
+    /// string if it is readable.
     pub(crate) fn set_namespaces(
         &self,
         now: Instant,
         key: &StreamKey,
         namespaces: BTreeMap<Namespace, String>,
     ) {
-        // The error is ignored: a stream that has ended learns that from its next request, which
-        // fails.
+        // An error means that the stream was closed, which it will discover on its next request.
         let _ = self.with_source(key, |source| {
             let Some(stream) = source.streams.get_mut(&key.id) else {
                 return;
@@ -171,7 +174,7 @@ impl SourceStreams {
 
             let mut before = std::mem::take(&mut stream.namespaces);
             for (name, problem) in namespaces {
-                // A failure that goes on keeps its start time, even if its text changes.
+                // An ongoing failure keeps its start time, even if the message changes.
                 let since = match before.remove(&name) {
                     Some(Some(failure)) => failure.since,
                     _ => now,
@@ -182,8 +185,8 @@ impl SourceStreams {
         });
     }
 
-    /// Whether a stream knows all instances of a namespace. Only then may the stream remove
-    /// instances of that namespace.
+    /// Returns `true` if the stream has a complete view of `namespace`, which it needs in order to
+    /// remove instances from it.
     pub(crate) fn is_synced(&self, key: &StreamKey, namespace: &Namespace) -> bool {
         let is_synced = |source: &mut Source| {
             source
@@ -194,9 +197,10 @@ impl SourceStreams {
         self.with_source(key, is_synced).unwrap_or(false)
     }
 
-    /// The namespaces that the active stream cannot read, and the `allowed` namespaces that it does
-    /// not watch. Their instances are not counted here. `None` if there is no active stream, or if
-    /// that stream has a problem as a whole.
+    /// Returns the namespaces that the active stream can't read, plus any in `allowed` that it
+    /// doesn't watch. Instance counts are left at zero.
+    ///
+    /// Returns `None` if there is no active stream or the stream itself is unhealthy.
     pub(crate) fn stale_namespaces(
         &self,
         now: Instant,
@@ -229,8 +233,10 @@ impl SourceStreams {
         Some(unreadable.chain(unwatched.map(namespace_entry)).collect())
     }
 
-    /// The lock for writes, if the stream is active. The stream can be replaced while it waits for
-    /// the lock, so call this again when the lock is held.
+    /// Returns the source's write lock, provided that the stream is active.
+    ///
+    /// Call this again after acquiring the lock, because the stream may have been replaced while
+    /// waiting.
     pub(crate) fn write_lock(
         &self,
         key: &StreamKey,
@@ -241,8 +247,8 @@ impl SourceStreams {
         self.with_source(key, lock)?.ok_or(CloseReason::Replaced)
     }
 
-    /// The status of the connected sources and of `others`, without their instances. Empty on a
-    /// replica that does not lead.
+    /// Returns the status of each connected source and of `others`, with instance counts left at
+    /// zero. Empty unless this replica is the leader.
     pub(crate) fn statuses<'a>(
         &self,
         now: Instant,
@@ -271,7 +277,7 @@ impl SourceStreams {
             .collect()
     }
 
-    /// Calls `change` with the source of a stream, unless that stream has ended.
+    /// Calls `change` on the stream's source, or fails if the stream has been closed.
     fn with_source<T>(
         &self,
         key: &StreamKey,
@@ -291,8 +297,10 @@ impl SourceStreams {
 }
 
 impl Source {
-    /// Makes a healthy stream active, unless the active stream is healthy too. The replaced stream
-    /// ends, because its process may be frozen, and may send old sets when it runs again.
+    /// Activates stream `id`, unless the active stream is still healthy.
+    ///
+    /// The replaced stream is closed, because a frozen process could resume and send outdated
+    /// instance sets.
     fn take_over(&mut self, now: Instant, id: u64) {
         let active = self.active.and_then(|id| self.streams.get(&id));
         let healthy_at = active.and_then(|stream| stream.healthy_at);
@@ -314,8 +322,7 @@ impl Source {
 
         let mut is_healthy = false;
         for (id, stream) in &self.streams {
-            // The process of a stream without recent heartbeats may be frozen or gone, so the
-            // stream is not shown.
+            // Omit streams without a recent heartbeat, since their process may be frozen or gone.
             if age(stream.last_seen) >= TAKEOVER_TIMEOUT {
                 continue;
             }
@@ -331,7 +338,7 @@ impl Source {
             }
         }
 
-        // One healthy stream is enough, so the problems of the others are not shown.
+        // The source works as long as one stream is healthy, so hide problems on the others.
         if is_healthy {
             status.problem.clear();
         }
@@ -361,7 +368,7 @@ mod tests {
 
         fn open(&self, process: &str) -> StreamKey {
             let opened = self.streams.open(self.started, name(), process.to_owned());
-            opened.expect("it leads")
+            opened.expect("replica is the leader")
         }
 
         fn heartbeat(
@@ -375,7 +382,7 @@ mod tests {
 
         fn status(&self, second: u64) -> SourceStatus {
             let mut all = self.streams.statuses(self.at(second), [&name()]);
-            all.remove(&name()).expect("it leads")
+            all.remove(&name()).expect("replica is the leader")
         }
     }
 
@@ -384,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_stream_is_replaced_and_cannot_write_again() {
+    fn unresponsive_stream_is_replaced_and_fenced() {
         let leader = Leader::new();
         let (a, b) = (leader.open("a"), leader.open("b"));
         assert_eq!(leader.heartbeat(0, &a, ""), Ok(true));
@@ -398,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_with_a_problem_does_not_become_active_and_counts_as_silent() {
+    fn unhealthy_stream_is_stale_and_cannot_take_over() {
         let leader = Leader::new();
         let (a, b) = (leader.open("a"), leader.open("b"));
         assert_eq!(leader.heartbeat(1, &a, ""), Ok(true));

@@ -1,8 +1,7 @@
-//! Writes the instances that have a lease, and checks the rights of their clients.
+//! Authorizes and commits changes to leased instances.
 //!
-//! gRPC and Eureka's API only decode their requests, and then come here. So a rule about
-//! certificates or sizes holds for both. The instances of a source have no lease and no client of
-//! their own: see `sources/writer.rs`.
+//! Both the gRPC and Eureka APIs go through this module, so they enforce the same certificate and
+//! quota rules. Instances from a source have no lease and are handled in `sources/writer.rs`.
 
 use std::iter;
 
@@ -23,26 +22,29 @@ use crate::instances::Instances;
 use crate::instances::lease::keepalive::expired_instances::RegistrationKey;
 use crate::wall_clock;
 
-/// Maximum number of registrations of one call that are proposed together. Large ones would delay
-/// the messages of Raft.
+/// Maximum number of registrations to propose together. Larger batches would delay Raft messages.
 const PROPOSAL_BATCH_MAX: usize = 100;
 
-/// Writes for one client. Each method fails with PERMISSION_DENIED if the certificate of the client
-/// is that of another service, or if it has expired and does not allow the change any more.
+/// Writes instances on behalf of one client.
+///
+/// Changes fail with `PERMISSION_DENIED` if the client's certificate belongs to another service, or
+/// has expired and no longer permits the change.
 pub(crate) struct InstanceWriter<'a> {
     pub(crate) cluster: &'a Cluster,
     pub(crate) instances: &'a Instances,
     pub(crate) client: &'a ClientConnection,
 }
 
-/// When the clients of a protocol register an instance again. An expired certificate allows only
-/// that, so that running instances stay and no new ones come.
+/// Why a protocol's clients re-register an instance.
+///
+/// An expired certificate only permits re-registration, which keeps running instances available
+/// without admitting new ones.
 #[derive(Clone, Copy)]
 pub(crate) enum Reregistration {
-    /// The client registers again when its lease is lost, with the same attributes.
+    /// The client re-registers with the same attributes after losing its lease.
     AfterLostLease,
-    /// The client registers again with each new status, as Eureka's clients do. The address and the
-    /// group stay, and the request comes from that address.
+    /// The client re-registers on every status change, as Eureka clients do. The address and group
+    /// must be unchanged, and the request must come from the instance's host.
     ForEachStatus,
     /// The registry may have lost its data, so it cannot know which instances are new.
     AfterLostData,
@@ -56,7 +58,7 @@ pub(crate) struct Grant {
 }
 
 impl InstanceWriter<'_> {
-    /// Registers instances with the same attributes, all or none.
+    /// Atomically registers a batch of instances that share the same attributes.
     pub(crate) async fn register(
         &self,
         request: RegisterBatch,
@@ -68,8 +70,12 @@ impl InstanceWriter<'_> {
         results.pop().ok_or_else(missing_outcome)?
     }
 
-    /// Returns one result for each entry of `requests`, in their order. An error among the entries
-    /// stays as it is. Fails as a whole if nothing could be proposed.
+    /// Registers each request independently and returns the results in order. `Err` entries are
+    /// passed through.
+    ///
+    /// # Errors
+    ///
+    /// The whole call fails only if nothing could be proposed.
     pub(crate) async fn register_each(
         &self,
         requests: Vec<Result<RegisterBatch, Status>>,
@@ -83,7 +89,7 @@ impl InstanceWriter<'_> {
             .collect();
         let client_hosts = ClientHosts::for_client(self.client, &addresses).await;
 
-        // The check of an expired certificate must see all earlier registrations.
+        // Authorizing an expired certificate requires an up-to-date view of existing registrations.
         if self.client.is_expired() {
             self.cluster.raft.read_barrier().await?;
         }
@@ -91,7 +97,7 @@ impl InstanceWriter<'_> {
         let mut commands = Vec::with_capacity(requests.len());
         let mut ttls = Vec::with_capacity(requests.len());
         for request in requests {
-            // Other tasks, such as those of Raft, must not wait for the whole batch.
+            // Yield periodically, so that a large batch doesn't starve Raft and other tasks.
             consume_budget().await;
             let allowed = request.and_then(|request| {
                 self.log_request(&request);
@@ -108,8 +114,8 @@ impl InstanceWriter<'_> {
 
         let mut outcomes = Vec::with_capacity(commands.len());
         for chunk in commands.chunks(PROPOSAL_BATCH_MAX) {
-            // After the first part has results, an error must not fail the whole call, because that
-            // would hide the leases that were granted.
+            // Once a chunk has succeeded, report errors per request. Failing the whole call would
+            // hide the leases already granted.
             match self.cluster.raft.propose_many(chunk).await {
                 Ok(results) => outcomes.extend(results),
                 Err(error) if outcomes.is_empty() => return Err(error.into()),
@@ -117,8 +123,8 @@ impl InstanceWriter<'_> {
             }
         }
 
-        // `ttls` has an entry for each request, but only the allowed requests have an outcome. So a
-        // refused request must not take one from `outcomes`.
+        // `ttls` has an entry for every request, but `outcomes` only covers the authorized ones, so
+        // rejected requests must not advance the iterator.
         let mut outcomes = outcomes.into_iter();
         let grant = |ttl: Result<Ttl, Status>| -> Result<Grant, Status> {
             let ttl = ttl?;
@@ -173,7 +179,7 @@ impl InstanceWriter<'_> {
         }
     }
 
-    /// Begins or ends a drain that the instance itself asks for.
+    /// Drains or undrains an instance at its own request.
     pub(crate) async fn adjust(&self, request: AdjustInstance) -> Result<(), Status> {
         self.require_instance(&request.service, &request.instance)
             .await?;
@@ -197,7 +203,8 @@ impl InstanceWriter<'_> {
         }
     }
 
-    /// Checks a registration, and adds what the client has proved.
+    /// Authorizes a registration, and records the client's identity and whether it runs on the
+    /// instances' host.
     fn authorize(
         &self,
         mut request: RegisterBatch,
@@ -225,7 +232,8 @@ impl InstanceWriter<'_> {
         Ok(request)
     }
 
-    /// Returns an instance of the request that does more than to register again.
+    /// Returns the first instance in `request` that is new or modified, rather than just
+    /// re-registering.
     fn changed_instance<'a>(
         &self,
         request: &'a RegisterBatch,
@@ -258,8 +266,8 @@ impl InstanceWriter<'_> {
         instances_of(request).find_map(|(id, address)| (!is_same(id, address)).then_some(id))
     }
 
-    /// A client changes only the instances of its service. With an expired certificate, the
-    /// instances must also be on the host of the client.
+    /// Checks that the client may modify an instance: it must belong to the client's service and,
+    /// if the certificate has expired, run on the client's host.
     async fn require_instance(&self, service: &ServiceName, id: &InstanceId) -> Result<(), Status> {
         self.client.require_service(service)?;
 
@@ -289,5 +297,5 @@ fn instances_of(request: &RegisterBatch) -> impl Iterator<Item = (&InstanceId, &
 }
 
 fn missing_outcome() -> Status {
-    Status::unknown("the log does not have its result")
+    Status::unknown("registration was proposed but returned no result")
 }

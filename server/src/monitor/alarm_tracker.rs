@@ -1,7 +1,7 @@
-//! Finds the alarms that have begun or ended since the last status (pure).
+//! Detects which alarms have fired or resolved since the previous status (pure).
 //!
-//! Alarms are computed anew for each status and are not stored. A replica has one tracker, and
-//! passes its changes to the timeline and to the webhook.
+//! Alarms are recomputed for every status, so each replica keeps a tracker to derive the
+//! transitions for its timeline and webhook.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -13,7 +13,7 @@ use trimtab_registry::timestamp::Timestamp;
 
 use crate::convert;
 
-/// What makes two alarms the same one. The message is no part of it, because its numbers change.
+/// Identifies an alarm across updates. The message is excluded because its numbers keep changing.
 #[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct AlarmKey {
     service: String,
@@ -30,21 +30,21 @@ pub(crate) struct AlarmTracker {
 
 #[derive(Debug)]
 struct FiringAlarm {
-    /// `None`: it began before the first update.
+    /// When the alarm fired, or `None` if it was already firing at the first update.
     since: Option<Timestamp>,
-    /// The alarm as it was when it began.
+    /// The alarm as first observed.
     alarm: Alarm,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Change {
-    /// The alarm was raised already at the first update, so its start is not known.
+    /// The alarm was firing at the first update, so its start time is unknown.
     AlreadyFiring,
     Fired,
     Resolved,
 }
 
-/// A change of an alarm, with the time of the status that showed it.
+/// An alarm transition and the time it was observed.
 #[derive(Clone, Debug)]
 pub(crate) struct AlarmChange {
     pub(crate) change: Change,
@@ -54,7 +54,8 @@ pub(crate) struct AlarmChange {
 
 impl AlarmKey {
     pub(crate) fn new(alarm: &Alarm) -> AlarmKey {
-        // A critical alarm is about a whole service. It continues when it names another group.
+        // Critical alarms apply to the whole service, so they keep their identity when the affected
+        // group changes.
         let is_per_group = alarm.severity() != Severity::Critical;
         AlarmKey {
             service: alarm.service.clone(),
@@ -70,7 +71,7 @@ impl AlarmKey {
 }
 
 impl AlarmTracker {
-    /// Takes all current alarms, and returns those that have changed.
+    /// Replaces the set of firing alarms and returns the transitions.
     pub(crate) fn update<'a>(
         &mut self,
         now: Timestamp,
@@ -105,7 +106,7 @@ impl AlarmTracker {
         changes
     }
 
-    /// The current alarms, as they were when they began.
+    /// Returns the firing alarms, as first observed.
     pub(crate) fn firing(&self) -> impl Iterator<Item = &Alarm> {
         self.firing
             .iter()
@@ -113,7 +114,8 @@ impl AlarmTracker {
             .map(|(_, firing)| &firing.alarm)
     }
 
-    /// The current alarms of a service, each with its age. An unknown age is the highest one.
+    /// Returns a service's firing alarms and their ages. Unknown start times are treated as the
+    /// Unix epoch.
     pub(crate) fn firing_for(
         &self,
         service: &str,
@@ -133,7 +135,7 @@ impl AlarmTracker {
             })
     }
 
-    /// Sets `since` of the alarms that have none, if this tracker has seen them begin.
+    /// Fills in missing `since` fields for the alarms that this tracker saw fire.
     pub(crate) fn add_start_times(&self, alarms: &mut [Alarm]) {
         for alarm in alarms {
             let seen = || self.firing.as_ref()?.get(&AlarmKey::new(alarm))?.since;
@@ -155,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn alarm_has_a_start_only_if_it_was_seen_to_begin() {
+    fn start_time_is_only_set_for_alarms_seen_firing() {
         let mut tracker = AlarmTracker::default();
         let (v1, v2) = (alarm("v1", "fails 5%"), alarm("v2", "fails 6%"));
         assert_eq!(
@@ -186,7 +188,7 @@ mod tests {
     fn outage_continues_when_its_alarm_names_another_group() {
         let outage = |group| Alarm {
             severity: Severity::Critical.into(),
-            ..alarm(group, "all calls fail")
+            ..alarm(group, "all requests fail")
         };
         let mut tracker = AlarmTracker::default();
         tracker.update(Timestamp::from_millis(1_000), [&outage("v1")]);

@@ -1,7 +1,11 @@
-//! All alarms, one file for each subject. docs/reference/alarms.md lists the kinds.
+//! Alarm rules, with one module per subject. See `docs/reference/alarms.md` for the full list.
 //!
-//! Other modules expose facts. The modules here decide whether a fact is a problem, and what the
-//! operator should do.
+//! The rest of the server only reports facts. These modules decide which facts are problems and
+//! what the operator should do about them.
+//!
+//! An alarm's `message` states the problem in one line, `advice` and `action` give the next step,
+//! and `details` add context. The advice must make sense without the details, and is followed by a
+//! colon and the command if there is an action.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -34,12 +38,12 @@ pub(crate) mod route;
 pub(crate) mod service;
 pub(crate) mod sources;
 
-/// Sorts the most severe alarms first. Alarms of one severity keep their order.
+/// Sorts alarms by descending severity. The sort is stable.
 pub(crate) fn sort(alarms: &mut [Alarm]) {
     alarms.sort_by_key(|alarm| Reverse(alarm.severity));
 }
 
-/// Creates an alarm with the severity of its kind.
+/// Creates an alarm, deriving its severity from `kind`.
 fn alarm(kind: AlarmKind, message: impl Into<String>) -> Alarm {
     Alarm {
         kind: kind.into(),
@@ -106,12 +110,12 @@ fn severity(kind: AlarmKind) -> Severity {
     }
 }
 
-/// The start of a problem that has this age.
+/// Returns the start time of a problem that began `age` ago.
 fn since(now: Timestamp, age: Duration) -> Option<prost_types::Timestamp> {
     now.checked_sub(age).map(convert::timestamp)
 }
 
-/// `target` is the group or the instance that the verb needs.
+/// Builds a suggested action. `target` is the group, instance or source that `verb` applies to.
 fn action(verb: Verb, service: &ServiceName, target: &str) -> Option<Action> {
     Some(advice::action(verb, service.as_str(), target))
 }

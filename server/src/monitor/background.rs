@@ -1,5 +1,6 @@
-//! What a replica records in the background: the last description of all services, the times of
-//! alarms, and the calls of the last hour. The console and the metrics share it.
+//! Background tasks that maintain the cached status, alarm start times and an hour of load history.
+//!
+//! The console and the metrics endpoint share this state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,26 +32,26 @@ use crate::monitor::cluster_status::local_status;
 use crate::monitor::overview::RegistryStatus;
 use crate::wall_clock;
 
-/// The pace while nobody views the status.
+/// Refresh rate when nobody is viewing the status.
 const IDLE_REFRESH_RATE: RefreshRate = RefreshRate {
     minimum: Duration::from_secs(5),
     per_service: Duration::from_millis(2),
 };
 
-/// The pace while the status has viewers.
+/// Refresh rate while the status is being viewed.
 const ACTIVE_REFRESH_RATE: RefreshRate = RefreshRate {
     minimum: Duration::from_millis(150),
     per_service: Duration::from_micros(400),
 };
 
-/// How often alarms about certificates are logged.
+/// How often certificate alarms are logged.
 const LOG_ALARMS_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// How long a poll of the calls waits for a replica: half of the shortest period of the history.
+/// Per-replica timeout for load polls, set to half of the history's shortest period.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time between two gatherings of the status. This time grows with the number of services, so
-/// that gathering leaves time for writes.
+/// The interval between status refreshes. It scales with the number of services, so that refreshes
+/// don't starve writes.
 #[derive(Clone, Copy, Default)]
 struct RefreshRate {
     minimum: Duration,
@@ -60,16 +61,16 @@ struct RefreshRate {
 #[derive(Debug, Default)]
 pub(super) struct MonitorState {
     status: ArcSwapOption<RegistryStatus>,
-    /// Held while the status is gathered, so that viewers share that work.
+    /// Held during a refresh, so that concurrent requests share its result.
     refresh_lock: tokio::sync::Mutex<()>,
     alarms: Mutex<AlarmTracker>,
-    /// The channels that get each change of `alarms`. Lock `alarms` first, so that no subscriber
-    /// misses a change.
+    /// Subscribers to alarm transitions. Always lock `alarms` first, so that a new subscriber can't
+    /// miss one.
     subscribers: Mutex<Vec<mpsc::UnboundedSender<AlarmChange>>>,
     load: Mutex<History>,
 }
 
-/// What this replica has recorded about the calls of a service, beyond the last 10 seconds.
+/// A service's load history beyond the last 10 seconds, and its firing request alarms.
 #[derive(Debug, Default)]
 pub(crate) struct EarlierRequests {
     pub(super) long: LongWindows,
@@ -77,7 +78,7 @@ pub(crate) struct EarlierRequests {
 }
 
 impl EarlierRequests {
-    /// Adds the `recent` calls. See [`Evidence`].
+    /// Combines this history with the `recent` load into [`Evidence`].
     pub(crate) fn evidence<'a>(
         &'a self,
         view: &'a ServiceView,
@@ -95,7 +96,7 @@ impl EarlierRequests {
 }
 
 impl Monitor {
-    /// Keeps the last status recent, until it is cancelled.
+    /// Refreshes the cached status until canceled.
     pub(crate) async fn monitor_services(self: Arc<Self>) {
         self.cluster
             .raft
@@ -114,7 +115,7 @@ impl Monitor {
         }
     }
 
-    /// Records the calls of all callers, until it is cancelled.
+    /// Polls every replica and records the load history until canceled.
     pub(crate) async fn record_load(self: Arc<Self>) {
         loop {
             let now = wall_clock::now();
@@ -137,7 +138,7 @@ impl Monitor {
         }
     }
 
-    /// Logs the alarms about certificates of this replica and its clients.
+    /// Periodically logs the certificate alarms for this replica and its clients.
     pub(super) async fn log_certificate_alarms(self: Arc<Self>) {
         loop {
             let status = local_status(&self).await;
@@ -152,23 +153,23 @@ impl Monitor {
         }
     }
 
-    /// The last status. `None` before the replica has caught up.
+    /// Returns the cached status, or `None` before the first refresh.
     pub(crate) fn last_status(&self) -> Option<Arc<RegistryStatus>> {
         self.state.status.load_full()
     }
 
-    /// A status that is as new as the number of services allows.
+    /// Returns the status, refreshing it at most as often as `ACTIVE_REFRESH_RATE` allows.
     pub(crate) async fn recent_status(&self) -> Result<Arc<RegistryStatus>, Status> {
         self.cached_status(ACTIVE_REFRESH_RATE).await
     }
 
-    /// A status that began after this call. Requests that wait at the same time share it.
+    /// Returns a status gathered entirely after this call. Concurrent requests share one refresh.
     pub(crate) async fn fresh_status(&self) -> Result<Arc<RegistryStatus>, Status> {
         self.cached_status(RefreshRate::default()).await
     }
 
-    /// Returns the last status if it is new enough for `rate`. Otherwise gathers and records a new
-    /// status, and publishes the changes of its alarms.
+    /// Returns the status, first refreshing it and publishing any alarm transitions if it is too
+    /// old for `rate`.
     async fn cached_status(&self, rate: RefreshRate) -> Result<Arc<RegistryStatus>, Status> {
         let requested_at = Instant::now();
         let _guard = self.state.refresh_lock.lock().await;
@@ -215,8 +216,10 @@ impl Monitor {
         }
     }
 
-    /// Returns the current alarms as [`Change::AlreadyFiring`], and then each later change. The channel has
-    /// no bound, so the receiver must not wait for I/O.
+    /// Subscribes to alarm transitions, starting with a [`Change::AlreadyFiring`] for each current
+    /// alarm.
+    ///
+    /// The channel is unbounded, so the receiver must not block on I/O.
     pub(super) fn subscribe_to_alarms(&self) -> mpsc::UnboundedReceiver<AlarmChange> {
         let (sender, receiver) = mpsc::unbounded_channel();
         let tracker = self.state.alarms.lock();
@@ -224,7 +227,7 @@ impl Monitor {
             .last_status()
             .map_or(Timestamp::UNIX_EPOCH, |status| status.at);
         for alarm in tracker.firing().cloned() {
-            // This cannot fail, because the receiver is still here.
+            // Sending can't fail, because `receiver` is still in scope.
             let _ = sender.send(AlarmChange {
                 change: Change::AlreadyFiring,
                 alarm,
@@ -235,8 +238,8 @@ impl Monitor {
         receiver
     }
 
-    /// Makes Envoys report the methods of the services whose calls fail, so that `status` can name
-    /// them.
+    /// Publishes the set of failing services, which makes Envoy report their per-method statistics
+    /// for `trimtab status`.
     fn publish_failing(&self, status: &RegistryStatus) {
         use AlarmKind::{HighErrorRate, InstanceHighErrorRate, ReleaseHighErrorRate};
         let is_about_requests = |alarm: &Alarm| {
@@ -259,7 +262,7 @@ impl Monitor {
         });
     }
 
-    /// Sets `since` of the alarms whose start this replica has seen.
+    /// Fills in `since` for the alarms that this replica saw fire.
     pub(crate) fn add_alarm_times(&self, service: &mut DescribeResponse) {
         self.state
             .alarms
@@ -288,18 +291,18 @@ impl Monitor {
         }
     }
 
-    /// The calls to all services in the last hour.
+    /// Locks and returns the last hour of load history for all services.
     pub(crate) fn request_history(&self) -> MutexGuard<'_, History> {
         self.state.load.lock()
     }
 
-    /// The calls to a service in the periods that end after `after`.
+    /// Returns a service's load history for the periods ending later than `after`.
     pub(crate) fn load_history(&self, service: &ServiceName, after: Timestamp) -> LoadHistory {
         self.state.load.lock().for_service(service.as_str(), after)
     }
 }
 
-/// The time from which `last` is too old for `rate`.
+/// Returns when `last` becomes due for a refresh at `rate`.
 fn next_refresh_at(last: &RegistryStatus, rate: RefreshRate) -> Instant {
     let interval = rate
         .minimum

@@ -1,4 +1,4 @@
-//! Lists the callers of one service, from all replicas.
+//! Lists a service's callers across all replicas.
 
 use tonic::Status;
 use trimtab_proto::screens::v1alpha1::{CallerDetail, CallerList};

@@ -1,4 +1,4 @@
-//! The certificates of this replica, and those of clients that end soon.
+//! Reports on this replica's certificates and any client certificates that expire soon.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -8,11 +8,11 @@ use trimtab_tls::Identity;
 
 use crate::monitor::Monitor;
 
-/// Maximum number of identities per replica. The certificates of a whole company can end on the
-/// same day.
+/// Maximum number of identities reported per replica, since an entire fleet's certificates can
+/// expire on the same day.
 const IDENTITIES_MAX: usize = 1_000;
 
-/// The certificates of this replica and of its clients. `None`: it uses no TLS.
+/// Returns the certificate status of this replica and its clients, or `None` if TLS is disabled.
 pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
     let tls = monitor.net.tls.as_deref()?;
     let credentials = &tls.credentials;
@@ -68,7 +68,7 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
     })
 }
 
-/// The certificates of clients that end soon, summed over the replicas. The first end comes first.
+/// Merges the expiring client certificates from all replicas, soonest expiration first.
 pub(super) fn expiring_clients(replicas: &[ReplicaStatus]) -> Vec<ExpiringCertificate> {
     let mut clients = Clients::new();
     let statuses = replicas.iter().flat_map(|replica| &replica.certificates);
@@ -83,12 +83,12 @@ pub(super) fn expiring_clients(replicas: &[ReplicaStatus]) -> Vec<ExpiringCertif
 
 type Clients = BTreeMap<ClientKey, ExpiringCertificate>;
 
-/// Certificates with the same key are reported together.
+/// The key by which certificates are grouped for reporting.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 struct ClientKey {
     identity: String,
     is_rejected: bool,
-    /// Whether an instance serves the certificate.
+    /// Whether an instance presents this as its server certificate.
     is_served: bool,
     ca_expires_first: bool,
 }
@@ -111,14 +111,14 @@ fn connection(identity: &Identity, expires_at: u64) -> ExpiringCertificate {
     }
 }
 
-/// Adds a connection of a client, or a refused client.
+/// Adds a connected or rejected client, unless that would exceed `IDENTITIES_MAX`.
 fn add_local(clients: &mut Clients, client: ExpiringCertificate) {
     if clients.len() < IDENTITIES_MAX || clients.contains_key(&key(&client)) {
         add(clients, client);
     }
 }
 
-/// Of several certificates of an identity, the first end counts.
+/// Merges `client` into its entry, summing connections and keeping the earliest expiration.
 fn add(clients: &mut Clients, client: ExpiringCertificate) {
     match clients.entry(key(&client)) {
         Entry::Occupied(mut known) => {

@@ -13,17 +13,17 @@ use crate::auth::client_connection::ClientConnection;
 use crate::monitor::Monitor;
 use crate::raft::transport::query::SHORT_TIMEOUT;
 
-/// Maximum number of clients of one replica.
+/// Maximum number of clients listed per replica.
 const CLIENTS_MAX: usize = 10_000;
 
 impl Monitor {
-    /// The clients of all replicas that answer.
+    /// Lists the clients of every reachable replica.
     pub(crate) async fn list_clients(&self, request: ListClientsRequest) -> ListClientsResponse {
         list_all(self, request.plaintext_only).await
     }
 }
 
-/// The clients of this replica. Connections of one client with the same use and version are added.
+/// Lists this replica's clients, merging a client's connections when their uses and version match.
 pub(crate) fn list_local(monitor: &Monitor, plaintext_only: bool) -> ListOwnClientsResponse {
     let connections = &monitor.net.connections;
     let mut clients: BTreeMap<_, ConnectedClient> = BTreeMap::new();
@@ -46,7 +46,8 @@ pub(crate) fn list_local(monitor: &Monitor, plaintext_only: bool) -> ListOwnClie
             identity => identity.to_owned(),
         };
 
-        // Past clients have no version, so one that has reconnected would get a second entry.
+        // Disconnected clients have no recorded version, so one that has reconnected would
+        // otherwise be listed twice.
         let is_new = seen.insert((name.clone(), client.uses.clone()));
         if client.connections == 0 && !is_new {
             continue;
@@ -105,7 +106,7 @@ fn message(client: &ClientConnection) -> ConnectedClient {
     }
 }
 
-/// A client without TLS that has disconnected.
+/// Builds the entry for a plaintext client that has disconnected.
 fn past(((address, uses), disconnected_at): ((IpAddr, Vec<String>), u64)) -> ConnectedClient {
     ConnectedClient {
         address: address.to_string(),
@@ -116,7 +117,7 @@ fn past(((address, uses), disconnected_at): ((IpAddr, Vec<String>), u64)) -> Con
     }
 }
 
-/// The clients of all replicas.
+/// Lists the clients of every replica, noting any replicas that don't respond.
 pub(crate) async fn list_all(monitor: &Monitor, plaintext_only: bool) -> ListClientsResponse {
     let others = monitor.cluster.peers.ids();
     let requests = others.iter().map(|id| async move {

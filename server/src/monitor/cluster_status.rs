@@ -1,4 +1,4 @@
-//! The status of this replica, and of all replicas.
+//! Reports the status of this replica and the cluster.
 
 use std::net::SocketAddr;
 
@@ -18,7 +18,7 @@ use crate::raft::transport::query::SHORT_TIMEOUT;
 use crate::wall_clock;
 
 impl Monitor {
-    /// Asks all replicas for their status.
+    /// Collects the status and alarms of every replica.
     pub(crate) async fn cluster_status(&self) -> StatusResponse {
         let possibly_stale = self.cluster.possibly_stale();
         let consensus = self.cluster.raft.status().borrow().clone();
@@ -64,7 +64,7 @@ impl Monitor {
         }
     }
 
-    /// Asks another replica for its status and its local alarms.
+    /// Fetches a peer's status and local alarms.
     async fn peer_status(&self, id: ReplicaId) -> (ReplicaStatus, Vec<Alarm>) {
         let peers = &self.cluster.peers;
         let (mut status, alarms) = match peers
@@ -74,7 +74,7 @@ impl Monitor {
             Ok(response) => (response.status.unwrap_or_default(), response.alarms),
             Err(error) => {
                 let error = match peer_failure(self, id) {
-                    Some(failure) => format!("{error}. Its last error: {failure}"),
+                    Some(failure) => format!("{error}; last reported error: {failure}"),
                     None => error.to_string(),
                 };
                 let unreachable = ReplicaStatus {
@@ -92,7 +92,7 @@ impl Monitor {
         (status, alarms)
     }
 
-    /// Identifies this replica without asking another one.
+    /// Returns this replica's IDs without contacting any peers.
     pub(crate) fn get_replica_id(&self) -> GetReplicaIdResponse {
         GetReplicaIdResponse {
             cluster_id: self.cluster.raft.cluster_id(),
@@ -102,7 +102,7 @@ impl Monitor {
     }
 }
 
-/// The alarms that follow from the status of these replicas, and the local ones of this replica.
+/// Returns the alarms derived from `replicas`, plus this replica's local alarms.
 pub(crate) fn collect_alarms(monitor: &Monitor, replicas: &[ReplicaStatus]) -> Vec<Alarm> {
     let consensus = monitor.cluster.raft.status().borrow().clone();
     let mut alarms = cluster::alarms(&consensus, replicas, wall_clock::now());
@@ -110,7 +110,7 @@ pub(crate) fn collect_alarms(monitor: &Monitor, replicas: &[ReplicaStatus]) -> V
     alarms
 }
 
-/// The status of this replica.
+/// Returns this replica's status.
 pub(crate) async fn local_status(monitor: &Monitor) -> ReplicaStatus {
     let status = monitor.cluster.raft.status().borrow().clone();
     let address = monitor.cluster.peers.local().contact.address.clone();
@@ -171,8 +171,8 @@ pub(crate) async fn local_status(monitor: &Monitor) -> ReplicaStatus {
     }
 }
 
-/// The address that others use for a listener. A listener on `0.0.0.0` gets the host of the
-/// `advertised` address.
+/// Returns the address at which clients reach `listener`, substituting the `advertised` host for a
+/// wildcard such as `0.0.0.0`.
 fn advertised_address(listener: SocketAddr, advertised: &str) -> String {
     match advertised.rsplit_once(':') {
         Some((host, _)) if listener.ip().is_unspecified() => format!("{host}:{}", listener.port()),
@@ -185,13 +185,13 @@ fn role(status: &ConsensusStatus, can_serve: bool) -> ReplicaRole {
         Role::Follower => ReplicaRole::Follower,
         Role::Candidate => ReplicaRole::Candidate,
         Role::Leader if can_serve => ReplicaRole::Leader,
-        // A leader that cannot serve may have been replaced without its Raft thread noticing, so it
-        // is not shown as the leader.
+        // A leader that can't serve may have been deposed without noticing, so report it as a
+        // follower.
         Role::Leader => ReplicaRole::Follower,
     }
 }
 
-/// The error with which a member has stopped, unless it has run since.
+/// Returns the fatal error that stopped a peer, unless it has since restarted.
 fn peer_failure(monitor: &Monitor, id: ReplicaId) -> Option<String> {
     let failure = monitor
         .cluster
@@ -204,7 +204,7 @@ fn peer_failure(monitor: &Monitor, id: ReplicaId) -> Option<String> {
     failure.map(|failure| failure.error)
 }
 
-/// The members that have not answered a heartbeat for five seconds.
+/// Returns the peers that haven't responded to a heartbeat for five seconds.
 fn unresponsive_peers(monitor: &Monitor) -> Vec<u64> {
     const UNRESPONSIVE_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
     let table = monitor.cluster.peers.table().borrow().clone();
@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listener_on_all_addresses_has_the_advertised_host() {
+    fn wildcard_listener_uses_advertised_host() {
         let named = |listener: &str| {
             advertised_address(listener.parse().expect("an address"), "registry-1:7070")
         };

@@ -32,7 +32,7 @@ use crate::monitor::stored_state::StoredState;
 
 type Tallies = BTreeMap<GroupName, Tally>;
 
-/// What the registry and all replicas know about some services at one time.
+/// A point-in-time snapshot of what the cluster knows about a set of services.
 #[derive(Default)]
 pub(super) struct Facts {
     pub(super) services: Vec<ServiceFacts>,
@@ -40,11 +40,12 @@ pub(super) struct Facts {
     pub(super) now: Timestamp,
     pub(super) possibly_stale: bool,
     pub(super) callers: ClusterAcks,
-    /// The listed callers that are behind, and the reasons why callers may be missing.
+    /// The lagging callers, and any reasons that the caller list may be incomplete.
     pub(super) acks: Acks,
     pub(super) load: ClusterLoad,
     pub(super) replica_alarms: AlarmsResponse,
-    /// The rollout of a single service, with the leader's newest values.
+    /// The live rollout with the leader's latest analysis. Only set when describing a single
+    /// service.
     pub(super) live_rollout: Option<Rollout>,
 }
 
@@ -56,7 +57,7 @@ pub(super) struct ServiceFacts {
 
 pub(super) enum ServiceState {
     Routed(ServiceView),
-    /// A service without a route has no view, so its revision and its groups are kept here.
+    /// The service has no route yet, and therefore no view.
     Unrouted {
         revision: u64,
         groups: Tallies,
@@ -75,7 +76,7 @@ impl ServiceState {
     }
 }
 
-/// Describes a service, without the lists of its instances and callers.
+/// Describes a service, omitting the instance and caller lists.
 pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeResponse {
     let ServiceFacts {
         name,
@@ -86,8 +87,8 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
     let mut rejecting = lists::third_party_callers(name, &facts.callers);
     rejecting.retain(|caller| !caller.nack_message.is_empty());
 
-    // The replicas have either counted the callers or listed them, but never both. So adding the
-    // listed callers to the counts does not count a caller twice.
+    // Replicas return either caller counts or caller lists, never both, so adding the two doesn't
+    // double count.
     let mut count = facts.callers.count(name);
     count.callers += facts.acks.callers;
     count.confirmed += facts.acks.confirmed();
@@ -173,8 +174,7 @@ fn routed(
     }
 }
 
-/// Describes each group of a view, with its load. `load_of` returns the load that is shown for a
-/// group.
+/// Describes each group in `view`. `load_of` returns the load to display for a group.
 fn group_statuses(
     view: &ServiceView,
     load: &ServiceLoad,
@@ -186,8 +186,8 @@ fn group_statuses(
     let is_settled = details.settles_within.is_zero();
     let tallies = tally_groups(view);
 
-    // Only the calls that followed the weights count for the share of a group. Scraped calls do
-    // not say how they were routed, so all of them count.
+    // The observed share only includes requests routed by weight. Scraped metrics don't record how
+    // a request was routed, so they are included in full.
     let weighted_requests = |group: &GroupName| {
         if is_scraped {
             load_of(group).requests
@@ -195,7 +195,7 @@ fn group_statuses(
             load.by_weight(&Some(group.clone()), |load| load.requests)
         }
     };
-    // The sum is a u128, because a caller can report huge counts.
+    // Sum as `u128` to avoid overflow, since callers can report arbitrarily large counts.
     let total_requests: u128 = view
         .groups
         .iter()
@@ -220,7 +220,7 @@ fn group_statuses(
         let share = basis_points(requests, total_requests);
         GroupStatus {
             direct_requests: status.requests.saturating_sub(requests),
-            // Soon after a change of the route, the counted calls still show the earlier shares.
+            // Just after a route change, the load window still reflects the previous weights.
             observed_basis_points: if is_settled { share } else { None },
             gone_for: stored.gone.get(group).copied().map(convert::duration),
             ..status
@@ -229,7 +229,7 @@ fn group_statuses(
     statuses.collect()
 }
 
-/// Counts the instances of each group of a view.
+/// Counts the instances in each group.
 fn tally_groups(view: &ServiceView) -> BTreeMap<&GroupName, Tally> {
     let mut tallies: BTreeMap<&GroupName, Tally> = BTreeMap::new();
     for instance in view.instances.iter() {
@@ -238,13 +238,13 @@ fn tally_groups(view: &ServiceView) -> BTreeMap<&GroupName, Tally> {
     tallies
 }
 
-/// The share of `requests` in `total_requests`. `None` if there were no calls at all.
+/// Returns `requests / total_requests` in basis points, or `None` if there was no traffic.
 fn basis_points(requests: u64, total_requests: u128) -> Option<u32> {
     let share = (u128::from(requests) * u128::from(WHOLE)).checked_div(total_requests)?;
     u32::try_from(share).ok()
 }
 
-/// Describes a service that has no route, because none of its instances was ready yet.
+/// Describes a service that has no route because none of its instances has become ready yet.
 fn unrouted(
     name: &ServiceName,
     revision: u64,
@@ -267,7 +267,7 @@ fn unrouted(
     }
 }
 
-/// Describes the instances of a group, without its load.
+/// Builds a group's status, leaving the load fields unset.
 fn group_status(group: &GroupName, state: GroupState, tally: Tally, weight: u32) -> GroupStatus {
     GroupStatus {
         name: group.to_string(),
@@ -284,8 +284,10 @@ fn group_status(group: &GroupName, state: GroupState, tally: Tally, weight: u32)
     }
 }
 
-/// The mean latency of a load, unless it is zero or unknown. Scraped calls have no histogram, so
-/// their mean is the sum of their latencies divided by the number of successes.
+/// Returns the mean latency, or `None` if it is zero or unknown.
+///
+/// Scraped metrics have no histogram, so their mean is the total latency divided by the number of
+/// successes.
 fn mean_latency(load: &Load, is_scraped: bool) -> Option<prost_types::Duration> {
     let mean = if is_scraped {
         let successes: u32 = load.successes().try_into().ok()?;

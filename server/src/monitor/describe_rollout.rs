@@ -1,4 +1,4 @@
-//! Builds the description of a rollout from its replicated state and a checkpoint (pure).
+//! Describes a rollout from its replicated state and a checkpoint (pure).
 
 use std::time::Duration;
 
@@ -13,11 +13,12 @@ use trimtab_rollout::{
 
 use crate::convert;
 
-/// With fewer instances, the analysis cannot tell a faulty machine from a bad release.
+/// Minimum number of instances that canary analysis needs to tell a faulty machine from a bad
+/// release.
 const RECOMMENDED_INSTANCES: u32 = 3;
 
-/// Describes a rollout. `current` is the leader's checkpoint, if it is known. With `only`, the
-/// other services are left out.
+/// Describes a rollout, restricted to one service if `only` is set. `current` is the leader's
+/// latest checkpoint, if available.
 pub(crate) fn describe(
     registry: &Registry,
     rollout: &Rollout,
@@ -83,8 +84,7 @@ pub(crate) fn describe(
     }
 }
 
-/// The time that is left until the teardown, after `elapsed` has passed. `None` if no teardown is
-/// planned.
+/// Returns the time remaining until the teardown, or `None` if none is scheduled.
 fn time_until_teardown(rollout: &Rollout, elapsed: Duration) -> Option<Duration> {
     if !rollout.awaits_teardown {
         return None;
@@ -93,14 +93,14 @@ fn time_until_teardown(rollout: &Rollout, elapsed: Duration) -> Option<Duration>
     Some(Duration::from_secs(seconds.into()).saturating_sub(elapsed))
 }
 
-/// Selects the checkpoint whose values are shown, and clears the values that are out of date.
+/// Selects the checkpoint to display and clears any outdated values.
 fn display_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> RolloutCheckpoint {
     let mut checkpoint = match current {
         Some(current) if rollout.is_open() => current,
         _ => stored_checkpoint(rollout),
     };
 
-    // An operator's end stores no checkpoint, so the values could be a minute old.
+    // No checkpoint is stored when an operator ends a rollout, so the values could be a minute old.
     let is_ended_by_operator = !rollout.is_live() && rollout.finding.cause == Cause::Operator;
     let is_other_step = !is_for_current_step(&checkpoint, rollout);
     if is_other_step || (is_ended_by_operator && rollout.state != State::Completed) {
@@ -111,13 +111,14 @@ fn display_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> 
     checkpoint
 }
 
-/// The cause and the message that explain the state of a rollout. The reason to wait in the
-/// checkpoint is preferred, because it has newer numbers than the replicated state.
+/// Returns the cause and message that explain a rollout's state.
+///
+/// Prefers the checkpoint's `waits_for`, which has fresher numbers than the replicated state.
 fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::RolloutCause, String) {
     let cause = cause_to_wire(rollout.finding.cause);
     let message = &rollout.finding.message;
     let Some(waits_for) = &checkpoint.waits_for else {
-        // The reason for a step back is out of date when the new step has values.
+        // Stop showing why the rollout stepped back once the new step has data.
         if rollout.state == State::Progressing && checkpoint.elapsed_intervals > 0 {
             return (v1::RolloutCause::None, String::new());
         }
@@ -129,19 +130,20 @@ fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Rollou
         State::Starting | State::Progressing | State::Held => (waits_for.cause(), newer.clone()),
         State::Paused => (
             cause,
-            format!("{message}. After a resume, the step would wait: {newer}"),
+            format!("{message}. If resumed, it would still wait: {newer}"),
         ),
         State::Completed
             if rollout.can_step_back && waits_for.cause() != v1::RolloutCause::None =>
         {
-            // A hold replaces the verdict with its reason.
+            // A hold overwrites the stored message with its own reason, so show only the fresher
+            // copy.
             if cause == waits_for.cause() {
                 return (cause, newer.clone());
             }
-            (waits_for.cause(), format!("{message}. But {newer}"))
+            (waits_for.cause(), format!("{message}. However, {newer}"))
         }
         State::Completed if rollout.awaits_teardown => {
-            (cause, format!("{message}. The teardown waits: {newer}"))
+            (cause, format!("{message}. Teardown is pending: {newer}"))
         }
         _ => (cause, message.clone()),
     }

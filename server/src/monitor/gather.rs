@@ -1,7 +1,7 @@
-//! Gathers the state of services from the registry and from all replicas.
+//! Gathers service state from the registry and every replica.
 //!
-//! The status of one service, the list of all services, the console and the metrics all come from
-//! here, so they cannot disagree about an alarm. `describe.rs` turns the facts into a description.
+//! The service status, service list, console and metrics all use this path, so they apply the same
+//! alarm rules. `describe.rs` turns the gathered facts into a response.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -33,18 +33,18 @@ use crate::monitor::stored_state::StoredState;
 use crate::raft::transport::query::QUERY_TIMEOUT;
 use crate::wall_clock;
 
-/// The services of one gathering.
+/// Which services to gather.
 #[derive(Clone)]
 enum Scope {
-    /// One service. The replicas name each caller, and send the calls by method and status.
+    /// A single service. Replicas list individual callers and break down load by method and status.
     One(ServiceName),
-    /// At most `limit` services whose names follow `after`. The replicas only count callers and
-    /// calls, because the lists of many services are too large.
+    /// Up to `limit` services whose names sort after `after`. Replicas return only totals, since
+    /// full lists would be too large.
     Page { after: String, limit: usize },
 }
 
-/// The services of a scope at one revision. Each list has one entry for each service, in the same
-/// order.
+/// The services in a scope at a single revision. The vectors are parallel, with one entry per
+/// service.
 #[derive(Default)]
 struct Selection {
     registry: Registry,
@@ -55,10 +55,12 @@ struct Selection {
 }
 
 impl Monitor {
-    /// Describes one service, with its instances and callers.
+    /// Describes one service, including its instances and callers.
     ///
     /// # Errors
-    /// UNAVAILABLE while this replica has not caught up. NOT_FOUND if the service has no route.
+    ///
+    /// Returns `UNAVAILABLE` if this replica hasn't caught up, or `NOT_FOUND` if the service has no
+    /// route.
     pub(crate) async fn describe(
         &self,
         request: DescribeRequest,
@@ -90,8 +92,8 @@ impl Monitor {
 
         let replica_alarms = alarms::replica::for_services(self, facts.possibly_stale);
         description.alarms.splice(0..0, replica_alarms);
-        // Without a quorum, `replica_alarms` already has an alarm about that. Warnings about the
-        // callers of each silent replica would only repeat it.
+        // `replica_alarms` already reports quorum loss, which makes warnings about each unreachable
+        // replica's callers redundant.
         if !facts.possibly_stale {
             description.warnings = facts.acks.warnings().collect();
             description
@@ -107,8 +109,8 @@ impl Monitor {
         alarms::sort(&mut description.alarms);
         drop(describe_lock);
 
-        // A recent status of all services is expensive to gather. It is needed only if this service
-        // is part of an incident, whose cause or symptoms are in other services.
+        // Refreshing the status of every service is expensive, so only do it if this service may be
+        // part of a wider incident.
         let is_in_incident = description.alarms.iter().any(causes::is_health_alarm)
             && facts.load.failed_requests.involves(&name);
         let others = if is_in_incident {
@@ -129,10 +131,11 @@ impl Monitor {
         })
     }
 
-    /// Describes one page of the services, without their instances and callers.
+    /// Describes a page of services, omitting their instance and caller lists.
     ///
     /// # Errors
-    /// UNAVAILABLE while this replica has not caught up.
+    ///
+    /// Returns `UNAVAILABLE` if this replica hasn't caught up.
     pub(crate) async fn describe_all(
         &self,
         DescribeAllRequest { after, limit }: DescribeAllRequest,
@@ -177,8 +180,8 @@ impl Monitor {
         })
     }
 
-    /// Adds the causes and the symptoms to the alarms of `services`. The alarms of all other
-    /// services are taken from `others`.
+    /// Annotates the alarms in `services` with causes and symptoms. `others` supplies the alarms
+    /// for the remaining services.
     fn explain_incidents(
         &self,
         services: &mut [DescribeResponse],
@@ -197,23 +200,24 @@ impl Monitor {
         }
     }
 
-    /// The services that had an alarm about their calls or instances in the last status.
+    /// Returns the services that had a health alarm in the latest status.
     pub(crate) fn degraded_services(&self) -> AlarmsByService {
         self.last_status()
             .map(|status| causes::degraded(&status.services, status.at))
             .unwrap_or_default()
     }
 
-    /// Reads the services of `scope` from the registry, and asks all replicas about them. For a
-    /// single service, this also returns the guard of `describe_lock`. That lock is taken after the
-    /// replicas have answered, so that a slow replica does not block other requests.
+    /// Reads the services in `scope` from the registry and queries every replica about them.
+    ///
+    /// For a single service, also returns the `describe_lock` guard. The lock is acquired after the
+    /// replicas respond, so that a slow one can't block other requests.
     async fn gather(&self, scope: Scope) -> Result<(Facts, Option<MutexGuard<'_, ()>>), Status> {
         self.cluster.require_caught_up()?;
         let possibly_stale = self.cluster.possibly_stale();
         let now = wall_clock::now();
 
         let selection = scope.clone();
-        // All reads use one copy, so that a route and its rollout are those of one revision.
+        // Read everything from one snapshot, so that each route is consistent with its rollout.
         let read = move |registry: &Registry| Selection::read(registry, &selection, now);
         let Selection {
             registry,
@@ -225,7 +229,7 @@ impl Monitor {
         let (table, with_certificates) = match &scope {
             Scope::One(name) if names.is_empty() => return Err(self.cluster.unknown_service(name)),
             Scope::One(_) => (TablePeriod::Recent, false),
-            // The check of certificates is slow with many clients, so only the first page has it.
+            // Checking certificates is slow with many clients, so only do it for the first page.
             Scope::Page { after, .. } => (TablePeriod::Unspecified, after.is_empty()),
         };
         let first_revision = revisions.first().copied();
@@ -239,7 +243,7 @@ impl Monitor {
             Scope::One(_) => Some(self.describe_lock.lock().await),
             Scope::Page { .. } => None,
         };
-        // A page lists no callers, so only the revision of a single service matters here.
+        // Pages don't list callers, so the revision only matters for `Scope::One`.
         let acks = callers.acks(&names, first_revision.unwrap_or(0));
 
         let services = self.service_facts(&registry, names, states, &replica_alarms.mass_expiries);
@@ -257,8 +261,8 @@ impl Monitor {
         Ok((facts, describe_lock))
     }
 
-    /// Asks all replicas for the callers of `names`. For a single service, also asks the leader for
-    /// the newest values of the live rollout.
+    /// Queries every replica for the callers of `names`. For a single service, also fetches the
+    /// live rollout's analysis from the leader.
     async fn callers_and_rollout(
         &self,
         scope: &Scope,
@@ -276,8 +280,7 @@ impl Monitor {
         }
     }
 
-    /// Adds the details to each service. `states` has the same order as `names`, and
-    /// `mass_expiries` is about all of these services.
+    /// Assembles the facts for each service. `states` must be in the same order as `names`.
     fn service_facts(
         &self,
         registry: &Registry,
@@ -308,7 +311,7 @@ impl Monitor {
         services
     }
 
-    /// The recent calls to some services, from the replicas that answer `timeout` this time.
+    /// Returns the recent load on `services`, from the replicas that respond within `timeout`.
     pub(crate) async fn load(&self, services: &[ServiceName], timeout: Duration) -> ClusterLoad {
         self.callers
             .poll_load(Some(services), TablePeriod::Unspecified, timeout)
@@ -316,7 +319,7 @@ impl Monitor {
             .recent()
     }
 
-    /// The parts of a service's state that are not in its view.
+    /// Returns the replicated state that isn't part of the service's view.
     pub(super) async fn stored(&self, service: &ServiceName) -> StoredState {
         let name = service.clone();
         let now = wall_clock::now();

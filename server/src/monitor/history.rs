@@ -1,4 +1,4 @@
-//! Reads the current revision, the route of a service and its history.
+//! Reads the current revision and each service's route and history.
 
 use tonic::Status;
 use trimtab_proto::v1::{
@@ -11,13 +11,13 @@ use crate::errors::from_invalid;
 use crate::monitor::Monitor;
 
 impl Monitor {
-    /// The revision after all acknowledged writes.
+    /// Returns a revision that includes every acknowledged write.
     pub(crate) async fn get_revision(&self) -> Result<GetRevisionResponse, Status> {
         let revision = self.cluster.raft.revision().await?;
         Ok(GetRevisionResponse { revision })
     }
 
-    /// The route that this replica has applied.
+    /// Returns the latest route that this replica has applied.
     pub(crate) fn get_route(&self, request: GetRouteRequest) -> Result<GetRouteResponse, Status> {
         let service = ServiceName::parse(&request.service).map_err(from_invalid)?;
         self.cluster.require_caught_up()?;
@@ -35,7 +35,7 @@ impl Monitor {
         })
     }
 
-    /// The changes of a service, newest first.
+    /// Returns a service's change history, newest first.
     pub(crate) async fn history(&self, request: HistoryRequest) -> Result<HistoryResponse, Status> {
         let service = ServiceName::parse(&request.service).map_err(from_invalid)?;
         self.cluster.require_caught_up()?;

@@ -1,4 +1,4 @@
-//! Callers that use an older route than the current one, and for how long (pure).
+//! Finds callers that are using an outdated route, and how far behind they are (pure).
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::convert;
 
 const LISTED_MAX: usize = 100;
 
-/// A caller, and the time since the first change that it has not confirmed; `None` if it has
-/// confirmed nothing yet.
+/// A caller and the age of its oldest unacked change, which is `None` if it hasn't acked anything
+/// yet.
 pub(crate) type CallerLag<'a> = (&'a CallerAck, Option<Duration>);
 
-/// Callers that use an older route, the most overdue first. `changes` has the route revisions and
-/// their age.
+/// Returns the lagging callers, furthest behind first. `changes` holds each route revision and its
+/// age.
 pub(crate) fn list<'a>(acks: &'a Acks, changes: &[(u64, Duration)]) -> Vec<CallerLag<'a>> {
     let laggards = acks.laggards.iter();
     let mut lagging: Vec<CallerLag<'_>> = laggards
@@ -26,9 +26,9 @@ pub(crate) fn list<'a>(acks: &'a Acks, changes: &[(u64, Duration)]) -> Vec<Calle
     lagging
 }
 
-/// The age of the first of `changes` after the revision that a caller has confirmed.
+/// Returns the age of the first change after revision `confirmed`.
 pub(super) fn lag(confirmed: u64, changes: &[(u64, Duration)]) -> Option<Duration> {
-    // A caller that has confirmed nothing is only new.
+    // A caller that hasn't acked anything yet is new rather than lagging.
     if confirmed == 0 {
         return None;
     }
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn caller_is_behind_since_the_first_change_that_it_missed() {
+    fn lag_is_measured_from_first_missed_change() {
         let caller = |name: &str, revision| CallerAck {
             name: name.to_owned(),
             revision,

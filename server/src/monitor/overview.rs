@@ -1,4 +1,4 @@
-//! Describes all services at one time, and selects pages of them.
+//! A snapshot of every service's status, with search, sorting and pagination.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::HashSet;
@@ -27,17 +27,17 @@ const ROLLOUTS_MAX: usize = 100;
 /// Maximum number of changes in an overview.
 const CHANGES_MAX: usize = 20;
 
-/// An overview leaves out changes that are older than this.
+/// Maximum age of the changes shown in an overview.
 const CHANGE_AGE_MAX: Duration = Duration::from_secs(3_600);
 
-/// A shorter search matches only the names of services, not their instances.
+/// Minimum query length for searching instances. Shorter queries only match service names.
 const INSTANCE_SEARCH_LEN_MIN: usize = 2;
 
-/// The descriptions of all services.
+/// A snapshot of every service's status.
 #[derive(Debug)]
 pub(crate) struct RegistryStatus {
     pub(super) started_at: Instant,
-    /// The wall clock at `started_at`.
+    /// The wall clock time at `started_at`.
     pub(crate) at: Timestamp,
     /// The services, sorted by urgency and then by name.
     pub(crate) services: Vec<DescribeResponse>,
@@ -45,19 +45,19 @@ pub(crate) struct RegistryStatus {
     pub(crate) alarms: Vec<Alarm>,
     possibly_stale: bool,
     rollouts: Vec<Rollout>,
-    /// The registry at that time. Searches read it, because the descriptions have no instances.
+    /// The registry state, kept for instance searches because `services` omits instances.
     registry: Registry,
 }
 
 /// Selects a page of services.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct Selection {
-    /// A part of the name of a service. A text of 2 characters or more also matches a part of a
-    /// group, an instance, an address or metadata.
+    /// A substring to match against service names. Queries of 2 or more characters also match
+    /// groups, instance IDs, addresses and metadata.
     pub(crate) search: String,
     pub(crate) offset: usize,
     pub(crate) limit: usize,
-    /// Includes the services that had no instance for a day.
+    /// Whether to include services that have had no instances for a day or more.
     pub(crate) all: bool,
     /// The column to sort by. With `None`, services are sorted by urgency and then by name.
     /// Unhealthy services are always first.
@@ -65,7 +65,7 @@ pub(crate) struct Selection {
     pub(crate) descending: bool,
 }
 
-/// What services can be sorted by.
+/// A sortable column in the service list.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Column {
@@ -73,7 +73,7 @@ pub(crate) enum Column {
     Ready,
     Callers,
     Requests,
-    /// The share of failed calls.
+    /// The error rate.
     Failed,
 }
 
@@ -99,7 +99,7 @@ pub(super) fn is_unhealthy(service: &DescribeResponse) -> bool {
 }
 
 impl Monitor {
-    /// Describes all services now.
+    /// Gathers a new status snapshot for all services.
     pub(super) async fn gather_status(&self) -> Result<RegistryStatus, Status> {
         let started_at = Instant::now();
         let at = wall_clock::now();
@@ -118,8 +118,8 @@ impl Monitor {
         }
         sort_by_urgency(&mut description.services);
 
-        // The description of a service drops an ended rollout when the route changes again. Such a
-        // rollout is out of date, so the overview leaves it out too.
+        // A service stops showing a finished rollout once its route changes again, so hide those
+        // rollouts from the overview too.
         let current: HashSet<u64> = description
             .services
             .iter()
@@ -142,7 +142,7 @@ impl Monitor {
 }
 
 impl RegistryStatus {
-    /// The alarms of all services, and the alarms about the registry.
+    /// Returns every service alarm and registry alarm.
     pub(super) fn all_alarms(&self) -> impl Iterator<Item = &Alarm> + Clone {
         let service_alarms = self.services.iter().flat_map(|service| &service.alarms);
         service_alarms.chain(&self.alarms)
@@ -209,7 +209,7 @@ impl RegistryStatus {
             })
             .collect();
         if let Some(column) = selection.sort {
-            // The unhealthy services keep their order, in which causes come before their symptoms.
+            // Preserve the order of unhealthy services, which puts causes before their symptoms.
             found.sort_by(|a, b| match (is_unhealthy(a), is_unhealthy(b)) {
                 (false, false) if selection.descending => column.compare(b, a),
                 (false, false) => column.compare(a, b),

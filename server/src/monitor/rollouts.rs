@@ -1,4 +1,4 @@
-//! Reads and lists rollouts, with the newest values of the leader's analysis.
+//! Reads and lists rollouts, including the leader's latest analysis.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::errors::{from_invalid, from_rejection};
 use crate::monitor::Monitor;
 use crate::monitor::describe_rollout::describe;
 
-/// How long a description waits for other replicas.
+/// Timeout for querying peers while describing a rollout.
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Checkpoints = BTreeMap<u64, RolloutCheckpoint>;
@@ -52,7 +52,7 @@ impl Monitor {
                 return Err(from_invalid(Invalid::new(
                     "key",
                     "",
-                    "must be a service or an id",
+                    "must be a service name or rollout ID",
                 )));
             }
         };
@@ -63,8 +63,7 @@ impl Monitor {
             .await
             .pop();
 
-        // A command that follows a rollout asks each second. Listing all callers costs too much for
-        // that.
+        // Commands that follow a rollout poll every second, which is too often to list all callers.
         let is_polled = |rollout: &v1::Rollout| {
             let has_verdict = matches!(
                 rollout.state(),
@@ -82,7 +81,7 @@ impl Monitor {
         })
     }
 
-    /// Lists the live and the recent rollouts of one service, or of all.
+    /// Lists live and recent rollouts, optionally filtered by service.
     pub(crate) async fn list_rollouts(
         &self,
         request: ListRolloutsRequest,
@@ -103,7 +102,7 @@ impl Monitor {
         })
     }
 
-    /// At most `limit` of the live and the recent rollouts that this replica knows, newest first.
+    /// Returns up to `limit` live and recent rollouts from local state, newest first.
     pub(super) async fn recent_rollouts(&self, limit: usize) -> Vec<v1::Rollout> {
         let registry = self.cluster.raft.registry();
         let mut listed = open_and_recent(&registry);
@@ -112,7 +111,7 @@ impl Monitor {
         self.describe_rollouts(&registry, &listed, None).await
     }
 
-    /// The rollout in the description of a service, with the leader's newest values.
+    /// Describes the service's live rollout, if any, including the leader's latest analysis.
     pub(super) async fn live_rollout_of(
         &self,
         registry: &Registry,
@@ -127,8 +126,10 @@ impl Monitor {
             .pop()
     }
 
-    /// Returns the registry, and whether it may be stale. This waits for all earlier changes if it
-    /// can. Otherwise a script that has just started a rollout could get the previous one.
+    /// Returns the registry and whether it may be stale.
+    ///
+    /// Uses a read barrier when possible, so that a script that has just started a rollout doesn't
+    /// see the previous one.
     async fn current_registry(&self) -> Result<(Registry, bool), Status> {
         self.cluster.require_caught_up()?;
         let is_current = !self.cluster.possibly_stale()
@@ -144,15 +145,14 @@ impl Monitor {
         }
     }
 
-    /// The error for a rollout that was not found. Only a replica with a leader knows that the
-    /// rollout does not exist, so a stale replica answers with UNAVAILABLE.
+    /// Builds the error for an unknown rollout. A stale replica can't be sure that the rollout
+    /// doesn't exist, so it returns `UNAVAILABLE`.
     fn missing(&self, rejection: Rejection, possibly_stale: bool) -> Status {
         if !possibly_stale {
             return from_rejection(rejection);
         }
         Status::unavailable(format!(
-            "replica {} knows no such rollout, but it has no leader and may be behind; use another \
-             replica",
+            "rollout not found, but replica {} has no leader and may be stale; try another replica",
             self.cluster.id
         ))
     }
@@ -174,7 +174,7 @@ impl Monitor {
                 .and_then(|checkpoints| checkpoints.remove(&rollout.id.0));
             let mut description = describe(registry, rollout, checkpoint, only);
             if current.is_none() && rollout.is_live() {
-                let warning = "no leader answered, so these values are from its last checkpoint";
+                let warning = "the leader is unavailable; showing values from the last checkpoint";
                 description.warnings.push(warning.to_owned());
             }
             description
@@ -182,7 +182,7 @@ impl Monitor {
         description.collect()
     }
 
-    /// The leader's current checkpoints of these rollouts. `None` if no leader answered.
+    /// Fetches the leader's current checkpoints for `ids`. Returns `None` if no leader responds.
     async fn leader_checkpoints(&self, ids: Vec<u64>) -> Option<Checkpoints> {
         let leader = self.cluster.raft.status().borrow().leader();
         if ids.is_empty() || leader == Some(self.cluster.id) {
@@ -198,8 +198,10 @@ impl Monitor {
         Some(response.ok()?.checkpoints)
     }
 
-    /// Adds a warning for each service of a rollout whose callers report nothing, unless its
-    /// instances have metrics. Adds none if the replicas do not answer in time.
+    /// Warns about traffic that canary analysis can't see because callers don't report load and
+    /// instances don't expose metrics.
+    ///
+    /// The check is skipped if the replicas don't respond in time.
     pub(crate) async fn warn_about_dns_callers(&self, rollout: &mut v1::Rollout) {
         let names = rollout.targets.iter().map(|target| target.service.parse());
         let services: Vec<ServiceName> = names.flatten().collect();
@@ -224,8 +226,8 @@ impl Monitor {
                 && !has_metrics()
             {
                 rollout.warnings.push(format!(
-                    "{service} has callers that use {}. They report nothing, so their calls are \
-                     not judged. Instances with --metrics count them",
+                    "{service} has {} callers, which don't report load, so canary analysis can't \
+                     see their traffic. Start instances with --metrics to include it",
                     non_reporting.kind
                 ));
             }
@@ -233,7 +235,7 @@ impl Monitor {
     }
 }
 
-/// The current checkpoints of some rollouts, if this replica leads.
+/// Returns the current checkpoints for `ids`. Empty unless this replica is the leader.
 pub(crate) fn local_checkpoints(monitor: &Monitor, ids: &[u64]) -> Checkpoints {
     let controller = monitor.analysis.lock();
     let checkpoint = |id: &u64| Some((*id, controller.as_ref()?.checkpoint(Revision(*id))?));

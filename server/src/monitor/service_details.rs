@@ -1,4 +1,4 @@
-//! Collects the facts about a service that its description and its alarms need.
+//! Collects the additional facts needed to describe a service and evaluate its alarms.
 
 use std::time::Duration;
 
@@ -16,21 +16,21 @@ use crate::wall_clock;
 /// Facts about a service that are neither in its view nor in its load.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceDetails {
-    /// Period over which calls are counted.
+    /// The window over which requests are counted.
     pub(crate) window: Duration,
-    /// Time until the period has no call from before the last change of the route.
+    /// Time until the window no longer includes requests from before the latest route change.
     pub(crate) settles_within: Duration,
-    /// After a restore: the time left for instances to register.
+    /// Time remaining for instances to re-register after a restore.
     pub(crate) settle_remaining: Option<Duration>,
     pub(crate) mass_expiries: Vec<MassExpiry>,
-    /// Instance ids that were registered repeatedly, and how often.
+    /// Instance IDs that were registered repeatedly, with their counts.
     pub(crate) contested_ids: Vec<(InstanceId, usize)>,
-    /// A loss of instances in the only group with weight: its capacity before, and the time since
-    /// the last instance stopped sending keepalives.
+    /// Set if the group with 100% of traffic recently lost instances. Holds its previous capacity
+    /// and the time since the latest loss.
     pub(crate) loss: Option<(u64, Duration)>,
     pub(crate) requests: EarlierRequests,
     pub(crate) stored: StoredState,
-    /// The wall clock.
+    /// The current wall clock time.
     pub(crate) now: Timestamp,
 }
 

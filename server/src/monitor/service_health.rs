@@ -1,4 +1,4 @@
-//! Sums up the description of a service: its totals, and how urgently it needs an operator (pure).
+//! Computes a service's totals and overall health (pure).
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use trimtab_proto::v1::{DescribeResponse, GroupStatus, ServiceHealth, ServiceTot
 use crate::convert;
 use crate::monitor::alarms;
 
-/// Sets the fields that follow from the groups, callers and alarms of the service.
+/// Fills in the fields derived from the service's groups, callers and alarms.
 pub(super) fn summarize(mut description: DescribeResponse) -> DescribeResponse {
     for alarm in &mut description.alarms {
         alarm.service.clone_from(&description.service);
@@ -35,7 +35,7 @@ fn totals(description: &DescribeResponse) -> ServiceTotals {
     }
 }
 
-/// The time since the last instance left. `None` while there are instances or callers.
+/// Returns the time since the last instance left, or `None` if any instances or callers remain.
 fn gone_for(description: &DescribeResponse) -> Option<Duration> {
     if description.callers > 0 {
         return None;
@@ -49,7 +49,8 @@ fn gone_for(description: &DescribeResponse) -> Option<Duration> {
 fn health(description: &DescribeResponse) -> ServiceHealth {
     let serves = |group: &GroupStatus| group.intended_basis_points > 0 && group.ready > 0;
     let has_alarms = !description.alarms.is_empty();
-    // Ten failures in the window raise an alarm. A service with few calls never has so many.
+    // A low-traffic service may never reach the ten errors per window that an alarm requires, so
+    // also treat it as degraded when at least half of its requests fail.
     let ServiceTotals {
         requests, errors, ..
     } = description.totals.unwrap_or_default();
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn totals_have_the_instances_of_all_groups() {
+    fn totals_include_all_groups() {
         let expected = ServiceTotals {
             instances: 4,
             ready: 3,

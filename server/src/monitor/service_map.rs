@@ -1,4 +1,4 @@
-//! Selects the services of a map, with the calls between them.
+//! Builds the service map, which shows the traffic between services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,12 +14,14 @@ use crate::monitor::Monitor;
 use crate::monitor::overview::is_unhealthy;
 use crate::raft::transport::query::QUERY_TIMEOUT;
 
-/// A map with more services cannot be read on one screen.
+/// Maximum number of services that fit legibly on one screen.
 const SERVICES_MAX: usize = 40;
 
 impl Monitor {
-    /// The neighbours of `center`. Without it, all services if they are few, and otherwise the
-    /// unhealthy ones.
+    /// Returns a map of `center` and its neighbors.
+    ///
+    /// Without a center, the map includes every service if they fit, and only the unhealthy ones
+    /// otherwise.
     pub(crate) async fn service_map(
         &self,
         center: Option<&ServiceName>,
@@ -53,7 +55,7 @@ impl Monitor {
         let registered = names(&existing);
         let is_on_map = |caller: &str, callee: &str| match center {
             Some(center) => center == caller || center == callee,
-            // A caller need not be a registered service, such as a batch job.
+            // Keep edges from callers that aren't registered services, such as batch jobs.
             None => {
                 visible.contains(callee)
                     && (visible.contains(caller) || !registered.contains(caller))
@@ -86,8 +88,8 @@ impl Monitor {
     }
 }
 
-/// Selects the center, and then the services that call it or that it calls. The keys of `edges` are
-/// the calling service, its group, and the called service.
+/// Returns `center`, followed by its direct callers and dependencies. `edges` is keyed by
+/// `(caller, caller group, callee)`.
 fn center_and_neighbors<'a>(
     center: &str,
     services: &[&'a DescribeResponse],

@@ -1,4 +1,4 @@
-//! What operators see of sources.
+//! Reports the status of sources to operators.
 
 use tokio::time::Instant;
 use tonic::Status;
@@ -19,7 +19,7 @@ impl Monitor {
         let leader = replicas
             .into_iter()
             .find(|replica| Some(replica.id) == leader_id.map(u64::from))
-            .ok_or_else(|| Status::unavailable("the leader does not answer; try again"))?;
+            .ok_or_else(|| Status::unavailable("the leader is unavailable; try again"))?;
 
         let registry = self.cluster.raft.registry();
         let allowed = registry.allowed().flat_map(|(service, namespaces)| {
@@ -36,8 +36,10 @@ impl Monitor {
     }
 }
 
-/// The sources that have instances or are connected, if this replica leads. Sources that
-/// `predicate` rejects are left out before their instances are counted.
+/// Returns the sources that are connected or have instances. Empty unless this replica is the
+/// leader.
+///
+/// `predicate` filters the sources before their instances are counted.
 pub(super) fn statuses(
     monitor: &Monitor,
     predicate: fn(&SourceStatus) -> bool,
@@ -70,7 +72,7 @@ pub(super) fn statuses(
         .collect()
 }
 
-/// The namespaces that a source cannot read or does not watch, with their numbers of instances.
+/// Returns the namespaces that `source` can't read or doesn't watch, with their instance counts.
 fn stale_namespaces(
     monitor: &Monitor,
     registry: &Registry,
@@ -104,7 +106,7 @@ fn stale_namespaces(
         }
     }
 
-    // A namespace that is not watched matters only if it still has instances.
+    // An unwatched namespace only matters if it still has instances.
     stale.retain(|namespace| namespace.instances > 0 || !namespace.problem.is_empty());
     stale
 }

@@ -16,44 +16,45 @@ use crate::convert;
 use crate::monitor::alarms;
 use crate::monitor::describe_rollout;
 
-/// A guessed route has the time of the first registration, but can be made this much later.
+/// Maximum delay between a guessed route's timestamp, which is that of the first registration, and
+/// its actual creation.
 const GUESS_DELAY: Duration = Duration::from_secs(60);
 
-/// State of a service that only operators see.
+/// Service state that is shown to operators but not sent to callers.
 #[derive(Debug, Default)]
 pub(crate) struct StoredState {
-    /// Groups that are too small for their share.
+    /// Groups with too little capacity for their weight.
     pub(crate) too_small: Vec<TooFewReady>,
-    /// Addresses that several processes have registered.
+    /// Addresses registered by more than one process.
     pub(crate) conflicts: Vec<AddressConflict>,
     pub(crate) claims: Vec<UnprovenClaim>,
-    /// Revision and age of each change of the route, newest first.
+    /// The revision and age of each route change, newest first.
     pub(crate) changes: Vec<(u64, Duration)>,
-    /// Groups without instances, and the time since the last one left.
+    /// Empty groups, with the time since their last instance left.
     pub(crate) gone: BTreeMap<GroupName, Duration>,
-    /// Groups that are being torn down. A view does not show this for a group that was rolled back.
+    /// Groups being torn down, including those that the view only shows as rolled back.
     pub(crate) retiring: Vec<GroupName>,
     /// See [`Registry::rollback_candidates`].
     pub(crate) revocable: BTreeMap<GroupName, Option<TooFewReady>>,
     pub(crate) has_sources: bool,
-    /// The groups that had a rolling update since the last change of the route.
+    /// Groups that have had a rolling update since the latest route change.
     pub(crate) updated_groups: Vec<String>,
     pub(crate) is_route_guessed: bool,
     pub(crate) has_recovered_split: bool,
-    /// After a restore: the newer route that instances have reported.
+    /// A newer route reported by instances after a restore.
     pub(crate) reported_route: Option<Route>,
     /// Instances drained by operators.
     pub(crate) drained: Vec<DrainedInstance>,
-    /// The newest rollout or bake, unless the route has changed since it ended. Its values are
-    /// those of the last checkpoint.
+    /// The latest rollout or bake as of its last checkpoint, unless the route has changed since it
+    /// ended.
     pub(crate) rollout: Option<Rollout>,
-    /// The alarms of the live rollout. `None` without one.
+    /// The live rollout's alarms, or `None` if there is no live rollout.
     pub(crate) rollout_alarms: Option<Vec<Alarm>>,
     pub(crate) bypass_alarm: Option<Alarm>,
 }
 
 impl StoredState {
-    /// Reads the state of one service. `now` is the wall clock.
+    /// Reads the state of one service, computing ages relative to `now`.
     pub(crate) fn read(registry: &Registry, name: &ServiceName, now: Timestamp) -> StoredState {
         let Some(service) = registry.service(name) else {
             return StoredState::default();

@@ -1,4 +1,4 @@
-//! The last things that happened to the instances and alarms of each service, in memory.
+//! An in-memory log of each service's recent instance and alarm events.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,13 +14,12 @@ use crate::convert;
 
 const ENTRIES_PER_SERVICE_MAX: usize = 100;
 
-/// With more entries in all services, the older half is dropped.
+/// Maximum number of entries across all services. At the limit, the older half is dropped.
 const ENTRIES_MAX: usize = 20_000;
 
 #[derive(Debug, Default)]
 pub struct Timeline {
-    /// False while the replica applies old entries of its log. The time of those entries is not
-    /// known, so they are not recorded.
+    /// `false` while the replica replays its log, since the times of those events are unknown.
     is_recording: AtomicBool,
     entries: Mutex<Entries>,
     changes: AtomicU64,
@@ -29,7 +28,7 @@ pub struct Timeline {
 
 #[derive(Debug, Default)]
 struct Entries {
-    /// The entries of each service, the oldest first.
+    /// Each service's entries, oldest first.
     by_service: HashMap<ServiceName, VecDeque<Entry>>,
     len: usize,
     next_number: u64,
@@ -50,17 +49,17 @@ enum Subject {
 }
 
 impl Timeline {
-    /// Starts to record events. Call this when the replica has caught up.
+    /// Starts recording events. Call this once the replica has caught up.
     pub(crate) fn start(&self) {
         self.is_recording.store(true, Ordering::Relaxed);
     }
 
-    /// Increases with each change by an operator or a rollout.
+    /// Returns a counter that increases with every change made by an operator or rollout.
     pub(crate) fn changes(&self) -> u64 {
         self.changes.load(Ordering::Relaxed)
     }
 
-    /// The number of leases that expired since the replica has caught up.
+    /// Returns the number of leases that have expired since the replica caught up.
     pub(crate) fn expired_leases(&self) -> u64 {
         self.expired_leases.load(Ordering::Relaxed)
     }
@@ -105,7 +104,7 @@ impl Timeline {
         }
     }
 
-    /// Records that the alarm with this message began or ended.
+    /// Records that an alarm fired or resolved.
     pub(crate) fn add_alarm(
         &self,
         service: &ServiceName,

@@ -1,4 +1,4 @@
-//! Finds the settings of a route that connected callers cannot obey (pure).
+//! Finds route settings that connected callers don't support (pure).
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,14 @@ use trimtab_registry::route::Route;
 
 use crate::callers::kind;
 
-/// Maximum number of callers that are named for one setting and kind.
+/// Maximum number of caller names listed per setting and kind.
 const NAMES_MAX: usize = 5;
 
-/// Maximum number of kinds that are listed for one setting. Callers choose the name of their kind,
-/// so there can be any number of kinds.
+/// Maximum number of caller kinds listed per setting. Kinds are self-reported, so their number is
+/// unbounded.
 const KINDS_MAX: usize = 20;
 
-/// A part of a route that some callers cannot obey.
+/// A route setting that not every caller supports.
 #[derive(Clone, Copy, Debug)]
 enum Setting {
     Balancing,
@@ -28,7 +28,7 @@ enum Setting {
     Rules,
 }
 
-/// The settings of `route` that these callers cannot obey.
+/// Returns the settings in `route` that some of `callers` don't support.
 pub(super) fn list(route: &Route, callers: &[&CallerAck]) -> Vec<UnsupportedSetting> {
     let settings = Setting::ALL.into_iter();
     settings
@@ -36,13 +36,13 @@ pub(super) fn list(route: &Route, callers: &[&CallerAck]) -> Vec<UnsupportedSett
         .collect()
 }
 
-/// Whether a change needs the callers for its [`warnings`].
+/// Returns `true` if a change could produce [`warnings`], making it worth fetching the caller list.
 pub(crate) fn may_warn(before: &Route, after: &Route) -> bool {
     let mut settings = Setting::ALL.into_iter();
     settings.any(|setting| setting.differs(before, after))
 }
 
-/// Warnings about the changed settings that these callers cannot obey.
+/// Returns warnings for the changed settings that some of `callers` don't support.
 pub(crate) fn warnings(before: &Route, after: &Route, callers: &[&CallerAck]) -> Vec<String> {
     let settings = Setting::ALL.into_iter();
     let changed = settings.filter(|setting| setting.differs(before, after));
@@ -59,7 +59,7 @@ fn warning(found: &UnsupportedSetting) -> String {
         ..
     } = found;
     let names = found.names.join(", ");
-    format!("{setting} is not obeyed by {kind}: {reason}. Callers ({callers}): {names}")
+    format!("{setting} is not honored by {kind}: {reason}. Affected callers ({callers}): {names}")
 }
 
 impl Setting {
@@ -98,7 +98,7 @@ impl Setting {
         }
     }
 
-    /// Whether the route asks callers for more than to take instances in turn.
+    /// Returns `true` if `route` enables this setting. Round-robin balancing counts as disabled.
     fn is_enabled(self, route: &Route) -> bool {
         let policy = &route.policy;
         match self {
@@ -111,7 +111,8 @@ impl Setting {
         }
     }
 
-    /// Why a caller cannot obey this setting, which is on. `None` if it can.
+    /// Returns why `caller` can't honor this setting, or `None` if it can. The setting must be
+    /// enabled.
     fn unsupported_reason(self, route: &Route, caller: &CallerAck) -> Option<&'static str> {
         let profile = kind::profile(caller);
         if profile.is_link {
@@ -123,32 +124,32 @@ impl Setting {
             Setting::MaxEjected => {
                 let is_limited = profile.ejected_percent_max > 0
                     && profile.ejected_percent_max < policy.outliers.max_ejected_percent.get();
-                is_limited.then_some("it ejects a smaller part of a group")
+                is_limited.then_some("it caps ejections at a lower percentage")
             }
             _ if profile.follows_only_weights => {
-                Some("it follows only the weights and the fallback")
+                Some("it only supports weights and fallback")
             }
-            // An ack without a caller id leaves out the zone too, so its empty zone does not mean
-            // that none is set.
+            // Acks that omit the caller ID also omit the zone, so an empty zone proves nothing for
+            // them.
             Setting::PreferZone => (caller.zone.is_empty() && !caller.caller_id.is_empty())
-                .then_some("no zone is set, so calls go to all zones"),
+                .then_some("no zone is set, so requests go to all zones"),
             Setting::Balancing if policy.balancing == Balancing::LeastLoaded => profile
                 .lacks_least_loaded
-                .then_some("no least-request balancer, so instances are used in turn"),
+                .then_some("it has no least-request balancer and uses round robin instead"),
             Setting::Balancing => profile
                 .lacks_hashing
-                .then_some("no ring hash balancer, so instances are used in turn"),
+                .then_some("it has no ring hash balancer and uses round robin instead"),
             Setting::Subset => profile
                 .lacks_subsets
                 .then_some("it connects to all instances"),
             Setting::EjectAfter => profile.lacks_ejection.then_some(
-                "no usable outlier detection, so an instance that fails keeps its calls",
+                "it has no usable outlier detection, so failing instances keep receiving traffic",
             ),
             Setting::SlowStart | Setting::Rules => None,
         }
     }
 
-    /// One entry for each kind of caller that cannot obey, the most frequent kinds first.
+    /// Returns an entry for each kind of caller that can't honor this setting, most common first.
     fn unsupported(self, route: &Route, callers: &[&CallerAck]) -> Vec<UnsupportedSetting> {
         if !self.is_enabled(route) {
             return Vec::new();
@@ -266,7 +267,8 @@ mod tests {
             ..CallerProfile::default()
         };
         let cart = caller(profile, "");
-        let expected = "subset-size is not obeyed by client 1.0: it connects to all instances. Callers (2): cart";
+        let expected = "subset-size is not honored by client 1.0: it connects to all instances. Affected \
+             callers (2): cart";
         assert_eq!(warnings(&before, &after, &[&cart, &cart]), [expected]);
         assert!(warnings(&after, &before, &[&cart]).is_empty());
     }

@@ -1,4 +1,4 @@
-//! Streams how many callers acknowledged a revision.
+//! Streams progress as callers ack a revision.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,22 +21,24 @@ use crate::convert;
 use crate::errors::from_invalid;
 use crate::monitor::Monitor;
 
-/// Maximum number of callers that one answer lists as behind.
+/// Maximum number of lagging callers listed per response.
 const LAGGARDS_MAX: usize = 100;
-/// Minimum time between two requests to the replicas.
+/// Minimum interval between replica polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The time between two requests is at least the age of the stream divided by this. So a stream
-/// that never ends costs little.
+/// The poll interval grows to the stream's age divided by this, which keeps long-lived streams
+/// cheap.
 const POLL_BACKOFF_DIVISOR: u32 = 20;
-/// Minimum time between two requests when all connected callers have confirmed, and others may
-/// reconnect.
+/// Minimum poll interval once every connected caller has acked and the stream is only waiting for
+/// others to reconnect.
 const ABSENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time after which an answer is sent although nothing changed.
+/// How often to send a response when nothing has changed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Monitor {
-    /// Sends an answer after each change and each second, until all callers have confirmed.
-    /// Each collection of acks takes one of the permits of `collections`, if there are any.
+    /// Streams ack progress on every change, and every second otherwise, until all callers have
+    /// acked.
+    ///
+    /// If set, `collections` limits how many streams collect acks concurrently.
     pub(crate) fn acks(
         self: &Arc<Self>,
         request: AcksRequest,
@@ -46,7 +48,7 @@ impl Monitor {
             return Err(from_invalid(Invalid::new(
                 "services",
                 request.services.len(),
-                "must be 1 to 64",
+                "must list between 1 and 64 services",
             )));
         }
         let services: BTreeSet<ServiceName> = request
@@ -67,9 +69,9 @@ impl Monitor {
             ended: false,
         };
 
-        // Each answer is computed in a task of its own, because a stream is not polled while its
-        // client reads nothing. Its requests to other replicas would then stay unread, and block
-        // the connections to them.
+        // Compute each response in its own task, because the stream isn't polled while its client
+        // isn't reading. Unread peer responses would otherwise block the connections between
+        // replicas.
         Ok(stream::unfold(wait, |mut wait| async move {
             let next = tokio::spawn(async move {
                 let response = wait.next().await?;
@@ -80,7 +82,7 @@ impl Monitor {
     }
 }
 
-/// The state of one stream that waits for acks.
+/// The state of one ack progress stream.
 struct AckWait {
     monitor: Arc<Monitor>,
     services: Vec<ServiceName>,
@@ -97,8 +99,7 @@ struct SentResponse {
 }
 
 impl AckWait {
-    /// Collects the acks from all replicas. Returns when all callers have confirmed the revision,
-    /// or after a short time.
+    /// Collects acks from every replica, waiting briefly for callers that haven't acked yet.
     async fn collect(&self) -> Acks {
         let collector = &self.monitor.callers.ack_collector;
         let services = &self.services;
@@ -107,22 +108,22 @@ impl AckWait {
         let permit = async || self.collections.as_ref()?.acquire().await.ok();
         let (_permit, waits_for) = match permit().now_or_never() {
             Some(permit) => (permit, revision),
-            // No permit is free, as when hundreds of instances of a service drain at once. If each
-            // stream waited for slow callers while it holds a permit, these waits would add up. So
-            // this stream waits first, and then collects without a wait (revision 0).
+            // Permits run out when, for example, hundreds of instances drain together. Holding one
+            // while waiting for slow callers would serialize those waits, so wait first and then
+            // collect with revision 0, which returns immediately.
             None => {
                 collector.confirmed(services, revision).await;
                 (permit().await, 0)
             }
         };
 
-        // A replica that has not applied the change may not know all members, and so may miss
-        // callers. Its answer must not count as complete.
+        // Until this replica applies the change, it may not know every member and could miss their
+        // callers, so it must not report completion.
         let is_behind = self.is_behind();
         let callers = collector.collect_when(services, waits_for).await;
         let mut acks = callers.acks(services, revision);
         if is_behind {
-            let reason_to_wait = "the replica that answers has not applied the change yet";
+            let reason_to_wait = "this replica has not applied the change yet";
             acks.reasons_to_wait.push(reason_to_wait.to_owned());
         }
         acks
@@ -134,9 +135,9 @@ impl AckWait {
 
     fn log_response(&self, response: &AcksResponse) {
         let message = if response.complete {
-            "wait for acks is complete"
+            "all acks received"
         } else {
-            "acks are missing"
+            "acks still pending"
         };
         debug!(
             services = ?self.services,
@@ -150,18 +151,20 @@ impl AckWait {
         );
     }
 
-    /// Collects acks until an answer is due: the first one, one that differs from the last, or one
-    /// after [`PROGRESS_INTERVAL`]. `None` after a complete answer or an error.
+    /// Returns the next response, once progress changes or [`PROGRESS_INTERVAL`] elapses.
+    ///
+    /// The first response is sent unconditionally. Returns `None` after completion or an error.
     async fn next(&mut self) -> Option<Result<AcksResponse, Status>> {
         if self.ended {
             return None;
         }
 
         loop {
-            // A replica that is cut off would never see the acks of callers that have left it.
+            // A partitioned replica would never see acks from callers that have moved to other
+            // replicas.
             if self.last.is_some() && self.monitor.callers.server_state.is_isolated() {
                 self.ended = true;
-                let reason = "the replica has no leader; use another one";
+                let reason = "the replica has no leader; try another replica";
                 return Some(Err(Status::unavailable(reason)));
             }
 
@@ -170,7 +173,7 @@ impl AckWait {
             let acks = self.collect();
             let Some(mut acks) = self.monitor.cluster.stop.run_until_cancelled(acks).await else {
                 self.ended = true;
-                let reason = "the replica is stopping; use another one";
+                let reason = "the replica is shutting down; try another replica";
                 return Some(Err(Status::unavailable(reason)));
             };
 
@@ -210,8 +213,8 @@ impl AckWait {
     }
 }
 
-/// Converts the acks to a response. They are taken by value, because a waiting stream must not keep
-/// the list of all callers in memory.
+/// Converts `acks` to a response, consuming it so that a waiting stream doesn't keep the full
+/// caller list in memory.
 fn message(acks: Acks) -> AcksResponse {
     let laggards = acks.laggards.iter().take(LAGGARDS_MAX);
     AcksResponse {
@@ -235,8 +238,7 @@ fn message(acks: Acks) -> AcksResponse {
             .chain(acks.reasons_to_wait.iter().cloned())
             .collect(),
         absent: acks.absent,
-        // The time is cut to whole seconds. Each change of the response is sent, so a finer time
-        // would cause an answer in every round.
+        // Truncate to whole seconds, or every poll would look like a change and trigger a response.
         extra_wait: (!acks.extra_wait.is_zero())
             .then(|| convert::duration(Duration::from_secs(acks.extra_wait.as_secs()))),
     }

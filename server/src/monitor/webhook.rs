@@ -1,6 +1,11 @@
-//! Sends the changes of rollouts and of critical alarms to a webhook, while this replica leads.
+//! Delivers rollout and alarm events to the webhook while this replica is the leader.
 //!
-//! The events of one subject are sent in order. A subject whose event fails delays no other one.
+//! Each subject (a rollout or an alarm) has its events delivered in order, and one subject's
+//! retries don't hold up the others. Rollout events are replicated, so they survive leader changes
+//! and may be delivered more than once. Alarm events are only queued in memory.
+//!
+//! Delivery isn't guaranteed. An event is dropped if the receiver rejects it permanently, if it is
+//! still failing after an hour, or if its queue overflows (32 events per rollout, 8 per alarm).
 
 mod alarm_queue;
 mod event;
@@ -28,24 +33,24 @@ use crate::wall_clock;
 
 const TICK: Duration = Duration::from_millis(500);
 
-/// An older event is not sent any more.
+/// Age at which an undelivered event is dropped.
 const AGE_MAX: Duration = Duration::from_secs(3_600);
 
-/// Bounds of the pause after a failed attempt. It doubles each time.
+/// Bounds for the exponential backoff between attempts.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// The deliveries of one term. Dropping it ends them.
+/// Delivery state for one leader term. Dropping it cancels in-flight deliveries.
 #[derive(Default)]
 struct Deliveries {
-    /// The events of rollouts wait in the registry, and not here.
+    /// Pending alarm events. Rollout events are queued in the registry instead.
     alarms: AlarmQueue,
-    /// Each task returns its subject.
+    /// In-flight deliveries, each of which returns its event's subject.
     tasks: JoinSet<String>,
     busy: BTreeSet<String>,
 }
 
-/// Runs for one term of this replica as the leader.
+/// Delivers events for the duration of one leader term.
 pub(crate) async fn run(monitor: &Arc<Monitor>) {
     let Some(sender) = &monitor.webhook else {
         return;
@@ -53,7 +58,8 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
 
     let mut ticks = ticks(TICK);
     let mut deliveries = Deliveries::default();
-    // The current alarms come first, because the last leader may not have sent them.
+    // The subscription starts with the alarms already firing, which the previous leader may not
+    // have sent.
     let mut changes = monitor.subscribe_to_alarms();
     loop {
         ticks.tick().await;
@@ -70,7 +76,7 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
     }
 }
 
-/// Whether the group of an alarm is the only one with weight.
+/// Returns `true` if the alarm's group has 100% of the weight.
 fn has_all_traffic(registry: &Registry, alarm: &Alarm) -> bool {
     let service = alarm
         .service
@@ -82,7 +88,7 @@ fn has_all_traffic(registry: &Registry, alarm: &Alarm) -> bool {
 }
 
 impl Deliveries {
-    /// The oldest event of each subject that has no delivery running.
+    /// Returns the next event for each subject that has no delivery in flight.
     fn next_events(&mut self, monitor: &Monitor) -> Vec<Event> {
         while let Some(subject) = self.tasks.try_join_next().and_then(propagate_panic) {
             self.busy.remove(&subject);
@@ -114,7 +120,8 @@ impl Deliveries {
     }
 }
 
-/// Sends an event until it is received, refused or too old. Returns its subject.
+/// Retries an event until it is delivered, permanently rejected or too old, then returns its
+/// subject.
 async fn deliver(monitor: Arc<Monitor>, sender: Arc<Sender>, event: Event) -> String {
     let message = &event.message;
     let id = &message.id;
@@ -132,11 +139,11 @@ async fn deliver(monitor: Arc<Monitor>, sender: Arc<Sender>, event: Event) -> St
         let remaining = deadline.saturating_duration_since(wall_clock::now());
         if error.is_permanent() || remaining.is_zero() {
             sender.record_drop(message, &error);
-            warn!(id, %error, "the webhook has not taken this event, and it is not sent again");
+            warn!(id, %error, "failed to deliver webhook event; dropping it");
             break;
         }
 
-        warn!(id, %error, "the webhook failed: the event is sent again");
+        warn!(id, %error, "failed to deliver webhook event; retrying");
         sleep(wait.min(remaining)).await;
     }
 
@@ -147,7 +154,7 @@ async fn deliver(monitor: Arc<Monitor>, sender: Arc<Sender>, event: Event) -> St
             .propose(Command::ConfirmNotification(confirmation))
             .await
     {
-        debug!(id, %error, "the event is not confirmed, so it is sent again");
+        debug!(id, %error, "failed to record webhook delivery; event will be resent");
         sleep(BACKOFF_MAX).await;
     }
     event.subject

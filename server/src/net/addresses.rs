@@ -1,8 +1,8 @@
-//! The addresses on which a replica serves other protocols than its own.
+//! Listen addresses for a replica's optional ports.
 
 use std::net::SocketAddr;
 
-/// Listen addresses of other protocols. `None`: not served.
+/// The address of each optional port, or `None` if it's disabled.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Listeners {
     pub xds: Option<SocketAddr>,
@@ -12,13 +12,13 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// Whether only processes on this machine can register instances. `main` is the main port.
+    /// Returns whether only local processes can register instances, given the main port's address.
     pub(crate) fn has_only_local_instances(&self, main: SocketAddr) -> bool {
         let mut registering = [main].into_iter().chain(self.eureka);
         registering.all(|address| address.ip().is_loopback())
     }
 
-    /// Whether other machines can reach any port. `main` is the main port.
+    /// Returns whether any port, including `main`, is reachable from other machines.
     pub(crate) fn is_reachable_from_outside(&self, main: SocketAddr) -> bool {
         let all = [Some(main), self.xds, self.dns, self.eureka, self.http];
         all.into_iter()

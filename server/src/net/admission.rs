@@ -1,12 +1,14 @@
-//! Decides whether a request is served now. All protocols use the same layers: see `stack`.
+//! Admission control, which decides whether to serve, delay or reject each request.
 //!
-//! The model has three parts. SECURITY.md says what they promise.
+//! All HTTP-based protocols share the middleware in `stack`, which builds on three components:
 //!
-//! - `methods`: one row for each request, with the access that it needs and its kind.
-//! - `quota`: one for each identity. Operators, replicas and clients without TLS have none.
-//! - `memory_overload`: reads the memory of the process, and refuses new callers near its limit.
+//! - `methods` maps each request to its required permission and its cost class.
+//! - `quota` limits the resources that each *tenant* can use. Every client is a tenant, except for
+//!   operators, deployers, replicas and fully trusted plaintext clients.
+//! - `memory_overload` monitors memory use and rejects new callers near the limit.
 //!
-//! A new limit is a row in `methods` or a number in `limits`.
+//! New limits belong in the method table or in `limits`. See `SECURITY.md` for the resulting
+//! guarantees.
 
 pub(crate) mod connection;
 pub mod decoded_size;

@@ -1,4 +1,4 @@
-//! Binds TCP ports, with an accept queue for many clients that connect at once.
+//! Binds TCP ports with a backlog large enough for bursts of connections.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
-    // Connections of the previous process may still be in TIME_WAIT.
+    // Allow rebinding while the previous process's connections are still in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     Ok(socket)

@@ -1,7 +1,7 @@
-//! Limits the connections of all ports, and the unfinished TLS handshakes among them.
+//! Limits open connections and pending TLS handshakes across all ports.
 //!
-//! A client that leaks connections could otherwise use up all file descriptors. Then neither
-//! operators nor other replicas could connect.
+//! Without these limits, a client that leaks connections could exhaust the file descriptors and
+//! lock out operators and other replicas.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -20,29 +20,29 @@ use crate::net::admission::limits::{
 };
 use crate::net::eviction_pool::{EvictionPool, Owner, Permit, wait_for_evicted};
 
-/// Minimum time between two warnings about refused connections.
+/// Minimum interval between warnings about rejected connections.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct ConnectionLimit {
     max: usize,
-    /// One permit for each socket of the gRPC and xDS ports.
+    /// One permit per connection to the main, xDS and Eureka ports.
     sockets: Arc<Semaphore>,
-    /// More sockets, for the hosts of other replicas.
+    /// Additional permits reserved for each peer's host.
     reserved: Mutex<VecDeque<(IpAddr, Arc<Semaphore>)>>,
-    /// The unfinished handshakes. Each also has a permit of `sockets`, which it frees when it is
+    /// Pending TLS handshakes. Each also holds a `sockets` permit, which is released if it's
     /// evicted.
     handshakes: EvictionPool,
-    /// The connections of tenants. This pool is smaller than `sockets`, so that permits remain for
-    /// operators, replicas and handshakes.
+    /// Tenant connections. This pool is smaller than `sockets`, leaving room for operators,
+    /// replicas and handshakes.
     tenants: EvictionPool,
-    /// The connections of the HTTP port. This pool also bounds the handshakes of that port.
+    /// Connections to the HTTP port, including those that are still handshaking.
     http: EvictionPool,
     warned_at: Mutex<Option<Instant>>,
 }
 
 impl ConnectionLimit {
-    /// The limit for a process that may open `files` files, and use `memory_limit` bytes.
+    /// Sizes the pools from the process's file descriptor limit and its memory limit in bytes.
     pub(crate) fn new(files: u64, memory_limit: Option<usize>) -> Self {
         let max = limits::connections_max(files);
         Self {
@@ -62,7 +62,7 @@ impl ConnectionLimit {
 
     /// Reserves connections for the replica at this `host:port`.
     pub(crate) async fn reserve_for_address(&self, address: &str) {
-        // If the name cannot be resolved now, the caller tries again later.
+        // Ignore resolution failures, since this method is called periodically.
         for found in lookup_host(address).await.into_iter().flatten() {
             self.reserve_for_host(found.ip());
         }
@@ -82,8 +82,7 @@ impl ConnectionLimit {
         reserved.push_back((host, Arc::new(Semaphore::new(CONNECTIONS_PER_REPLICA_HOST))));
     }
 
-    /// Acquires the permit for a socket. If none is free, an unfinished handshake is evicted, and
-    /// its permit is used.
+    /// Acquires a socket permit, evicting a pending handshake if none is available.
     pub(super) async fn acquire_socket(&self, host: IpAddr) -> Option<OwnedSemaphorePermit> {
         let free = Arc::clone(&self.sockets).try_acquire_owned().ok();
         match free.or_else(|| self.acquire_reserved(host)) {
@@ -96,15 +95,15 @@ impl ConnectionLimit {
         }
     }
 
-    /// Acquires the permit for a handshake. Under memory pressure, the number of unfinished
-    /// handshakes shrinks to its minimum.
+    /// Acquires a handshake permit. Under memory pressure, also shrinks the number of pending
+    /// handshakes toward the minimum.
     pub(super) async fn acquire_handshake(
         &self,
         host: IpAddr,
         is_under_pressure: bool,
     ) -> Option<Permit> {
         if is_under_pressure && self.handshakes.held() > HANDSHAKES_MIN {
-            // One eviction makes room for the new handshake. The second lowers their number.
+            // Evict two handshakes for each new one, so that the total decreases.
             self.handshakes.evict();
             self.handshakes.evict();
         }
@@ -137,14 +136,15 @@ impl ConnectionLimit {
             warn!(
                 connections = self.max,
                 %host,
-                "connections are refused: the maximum number is open"
+                "connection limit reached; rejecting new connections"
             );
         }
     }
 }
 
-/// Raises this process's limit of open files to the maximum, and returns it. The usual limit is
-/// meant for programs that use `select`.
+/// Raises the soft file descriptor limit to the hard limit and returns the result.
+///
+/// The default soft limit is only low for compatibility with `select`.
 #[cfg(unix)]
 pub(crate) fn raise_file_limit() -> u64 {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -153,12 +153,12 @@ pub(crate) fn raise_file_limit() -> u64 {
         current: limit.maximum,
         maximum: limit.maximum,
     };
-    // If it fails, the old limit stays.
+    // On failure, carry on with the existing limit.
     let _ = setrlimit(Resource::Nofile, raised);
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// The number of files that this process may open.
+/// Returns `u64::MAX`, since the file descriptor limit only applies on Unix.
 #[cfg(not(unix))]
 pub(crate) fn raise_file_limit() -> u64 {
     u64::MAX
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_above_the_limit_is_refused_unless_its_host_has_a_reservation() {
+    fn only_reserved_hosts_can_exceed_connection_limit() {
         let limit = ConnectionLimit::new(4, None);
         let first = connect(&limit, 1).expect("a permit");
         let _second = connect(&limit, 1).expect("a permit");

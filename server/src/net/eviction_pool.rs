@@ -1,5 +1,7 @@
-//! A fixed number of permits for connections. When all are in use, the owner that has most loses
-//! its oldest one. This is the only rule by which one connection replaces another.
+//! A fixed-size pool of connection permits with fair eviction.
+//!
+//! When the pool is full, the owner with the most permits loses its oldest one. This is the only
+//! way that one connection can displace another.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -22,11 +24,12 @@ pub(crate) struct EvictionPool {
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) enum Owner {
     Host(IpAddr),
-    /// `None` stands for all clients without a certificate.
+    /// All clients without a certificate share the `None` identity.
     Identity(Option<Identity>),
 }
 
-/// Drop it, and close the connection, when [`Permit::evicted`] returns.
+/// A slot in the pool. When [`Permit::evicted`] completes, the holder must close its connection and
+/// drop the permit.
 #[derive(Debug)]
 pub(crate) struct Permit {
     owner: Owner,
@@ -39,7 +42,7 @@ pub(crate) struct Permit {
 #[derive(Debug, Default)]
 struct Holders {
     next_id: u64,
-    /// The holders of each owner, the oldest first. Dropping a sender evicts its holder.
+    /// Each owner's permit holders, oldest first. Dropping a sender evicts its holder.
     by_owner: HashMap<Owner, BTreeMap<u64, oneshot::Sender<()>>>,
 }
 
@@ -51,27 +54,30 @@ impl EvictionPool {
         }
     }
 
-    /// Acquires a permit for a short connection. It evicts a holder whenever the pool is full,
-    /// because the new connection is more likely to be of use than an old one.
+    /// Acquires a permit for a short-lived connection.
+    ///
+    /// Always evicts if the pool is full, since a new connection is more likely to be useful than
+    /// an old one.
     pub(crate) async fn acquire(&self, owner: Owner) -> Option<Permit> {
         self.acquire_evicting_above(owner, 0).await
     }
 
-    /// Acquires a permit for a long connection. It evicts only from an owner that then still has at
-    /// least as many permits as `owner`. Otherwise clients would replace each other again and
-    /// again.
+    /// Acquires a permit for a long-lived connection.
+    ///
+    /// Only evicts if the victim would be left with at least as many permits as `owner`, which
+    /// keeps clients from endlessly evicting each other.
     pub(super) async fn acquire_fair_share(&self, owner: Owner) -> Option<Permit> {
         let held = self.holders.lock().by_owner.get(&owner).map(BTreeMap::len);
         let with_new = held.unwrap_or(0) + 1;
         self.acquire_evicting_above(owner, with_new).await
     }
 
-    /// Evicts one holder. Returns whether there was one.
+    /// Evicts one holder, returning `false` if there are none.
     pub(super) fn evict(&self) -> bool {
         self.evict_above(0)
     }
 
-    /// The number of holders that are not evicted.
+    /// Returns the number of holders that haven't been evicted.
     pub(super) fn held(&self) -> usize {
         let holders = self.holders.lock();
         holders.by_owner.values().map(BTreeMap::len).sum()
@@ -100,7 +106,7 @@ impl EvictionPool {
         })
     }
 
-    /// Evicts the oldest holder of the owner with most permits, if that has more than `held`.
+    /// Evicts the largest owner's oldest permit, provided that the owner has more than `held`.
     fn evict_above(&self, held: usize) -> bool {
         let mut holders = self.holders.lock();
         let owners = holders.by_owner.values_mut();
@@ -112,11 +118,14 @@ impl EvictionPool {
 }
 
 impl Permit {
-    /// Returns when a new connection needs the permit.
+    /// Waits until this permit is evicted.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
     pub(crate) async fn evicted(&mut self) {
         if !self.evicted.is_terminated() {
-            // Nothing is ever sent. The pool evicts a holder by dropping the sender, so the error
-            // is the signal.
+            // The pool signals eviction by dropping the sender, so an error is the expected result.
             let _ = (&mut self.evicted).await;
         }
     }
@@ -134,12 +143,12 @@ impl Drop for Permit {
     }
 }
 
-/// Waits until an evicted connection has closed. So its memory and its socket are free first.
+/// Waits for an evicted connection to close, then takes its permit. This ensures that its socket
+/// and memory are freed first.
 pub(super) async fn wait_for_evicted(permits: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
     let acquired = timeout(EVICTION_TIMEOUT, Arc::clone(permits).acquire_owned());
     match acquired.await {
         Ok(Ok(permit)) => Some(permit),
-        // No permit became free in time, or the semaphore is closed.
         Ok(Err(_)) | Err(_) => None,
     }
 }
@@ -154,7 +163,8 @@ mod tests {
         Owner::Host([127, 0, 0, last].into())
     }
 
-    /// A pool that these hosts fill. Each task returns its index when it is evicted.
+    /// Fills a pool with one permit per entry in `hosts`. Each holder's task returns its index when
+    /// evicted.
     async fn full_pool(hosts: &[u8]) -> (EvictionPool, JoinSet<usize>) {
         let (pool, mut holders) = (EvictionPool::new(hosts.len()), JoinSet::new());
         for (index, last) in hosts.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! The TLS handshake of a new connection, which identifies its client.
+//! Performs the TLS handshake and authenticates the client.
 
 use std::net::SocketAddr;
 
@@ -14,7 +14,7 @@ use crate::auth::tls_settings::TlsSettings;
 use crate::net::admission::limits::HANDSHAKE_TIMEOUT;
 use crate::net::port::Port;
 
-/// Returns the stream and its client. `None`: the handshake failed, or took too long.
+/// Returns the established stream and its client, or `None` if the handshake fails or times out.
 pub(super) async fn handshake(
     socket: TcpStream,
     from: SocketAddr,
@@ -53,7 +53,7 @@ pub(super) async fn handshake(
         )),
         Err(error) => {
             debug!(%from, %error, "TLS handshake failed");
-            // Only the refusal of a known identity gets a line in the audit file.
+            // Only write an audit record if the rejected client's identity is known.
             let rejected = error.get_ref()?.downcast_ref::<RejectedClient>()?;
             audit.request(|| ClientRequest {
                 identity: rejected.identity.to_string(),

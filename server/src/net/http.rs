@@ -1,4 +1,4 @@
-//! Speaks HTTP/2 or HTTP/1.1 on one connection, and passes its requests to the admission layers.
+//! Serves HTTP/2 or HTTP/1.1 on a connection, passing requests through the admission layers.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,26 +26,26 @@ use crate::net::port::Port;
 use crate::net::raft_runtime;
 use crate::net::socket::Socket;
 
-/// The HTTP server of one port.
+/// The HTTP server for one port.
 pub(super) struct Http {
     pub(super) port: Port,
     pub(super) routes: Routes,
     pub(super) main_runtime: Handle,
-    /// Cancelled when the port closes.
+    /// Canceled when the port closes.
     pub(super) draining: CancellationToken,
 }
 
-/// Spawns a task for each stream of a connection.
+/// Spawns a task for each HTTP/2 stream, subject to the client's quota.
 #[derive(Clone)]
 struct Executor(Option<Arc<Quota>>);
 
 impl Http {
-    /// Returns when the connection has ended.
+    /// Serves the connection until it closes.
     pub(super) async fn serve(&self, mut socket: Box<ServerStream>, connection: &Arc<Connection>) {
         let mut routes = self.routes.clone();
         if connection.client.is_replica() {
             if let Err(error) = raft_runtime::adopt(&mut socket) {
-                return warn!(%error, "cannot serve the connection of a replica");
+                return warn!(%error, "failed to move peer connection to the Raft runtime");
             }
             routes = raft_runtime::offload_non_raft(routes, self.main_runtime.clone());
         }
@@ -74,12 +74,12 @@ impl Http {
             None => Either::Right(
                 http1::Builder::new()
                     .timer(TokioTimer::new())
-                    // Eureka's client finds a header only if its name is in title case.
+                    // The Eureka client only recognizes title-case header names.
                     .title_case_headers(matches!(self.port, Port::Eureka { .. }))
                     .header_read_timeout(IDLE_TIMEOUT)
                     .max_buf_size(HEAD_BYTES_MAX)
-                    // Otherwise each connection copies a body into a buffer, and keeps that buffer.
-                    // A Eureka list has hundreds of kilobytes.
+                    // Without vectored writes, each connection copies bodies into a buffer that it
+                    // never shrinks, and a Eureka list can be hundreds of kilobytes.
                     .writev(true)
                     .serve_connection(socket, service),
             ),
@@ -92,7 +92,7 @@ impl Http {
             () = self.draining.cancelled() => {}
         }
 
-        // The client opens another connection for new requests. Those in progress are answered.
+        // Let in-flight requests complete while the client reconnects for new ones.
         match served.as_mut().as_pin_mut() {
             Either::Left(http2) => http2.graceful_shutdown(),
             Either::Right(http1) => http1.graceful_shutdown(),
@@ -107,8 +107,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
         match self.0.clone() {
             None => tokio::spawn(stream),
             Some(quota) => {
-                // The stream is boxed, because the task would otherwise have room for it three
-                // times.
+                // Box the future, or the task would reserve space for three copies of it.
                 let stream = Box::pin(stream);
                 tokio::spawn(async move { quota.run_task(stream).await })
             }
@@ -118,6 +117,6 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
 
 fn log_error(result: hyper::Result<()>) {
     if let Err(error) = result {
-        debug!(%error, "a connection has failed");
+        debug!(%error, "connection failed");
     }
 }

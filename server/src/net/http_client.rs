@@ -1,4 +1,4 @@
-//! Sends one HTTP request to a server that the operator has named.
+//! Sends one-off HTTP requests to operator-configured servers.
 
 use std::error::Error;
 use std::{io, iter};
@@ -11,7 +11,7 @@ use hyper_util::rt::TokioExecutor;
 use rustls::crypto::aws_lc_rs::default_provider;
 use tokio::task::{JoinError, spawn_blocking};
 
-/// Why a request got no response. Print it with [`error_chain`] to include the causes.
+/// An error sending a request. Format it with [`error_chain`] to include its causes.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SendError {
     #[error(transparent)]
@@ -22,12 +22,13 @@ pub(crate) enum SendError {
     Request(legacy::Error),
 }
 
-/// Uses a new connection. With HTTPS, it trusts the certificate authorities of the system. It has
-/// no time limit of its own.
+/// Sends a request on a new connection, verifying HTTPS servers against the system trust store.
+///
+/// The caller is responsible for applying a timeout.
 pub(crate) async fn send(request: Request<String>) -> Result<Response<Incoming>, SendError> {
     let client = Client::builder(TokioExecutor::new());
     let response = if request.uri().scheme_str() == Some("https") {
-        // Loading the certificate authorities reads files, so it may block.
+        // Loading the trust store does blocking file I/O.
         let tls = spawn_blocking(|| {
             HttpsConnectorBuilder::new().with_provider_and_native_roots(default_provider())
         })
@@ -41,7 +42,7 @@ pub(crate) async fn send(request: Request<String>) -> Result<Response<Incoming>,
     response.await.map_err(SendError::Request)
 }
 
-/// The messages of an error and of its causes.
+/// Formats an error and its causes, separated by colons.
 pub(crate) fn error_chain(error: impl Error) -> String {
     let causes = iter::successors(Some(&error as &dyn Error), |&error| error.source());
     causes

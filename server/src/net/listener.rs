@@ -1,4 +1,4 @@
-//! Accepts the connections of a port, and follows each one until it is closed.
+//! Accepts connections on a port and manages their lifecycle.
 
 use std::future::pending;
 use std::net::SocketAddr;
@@ -30,18 +30,18 @@ use crate::net::http::Http;
 use crate::net::port::Port;
 use crate::net::slow_clients;
 
-/// What all ports of a replica share. Cheap to clone.
+/// Accepts connections, using state shared by all of a replica's ports. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Acceptor {
     pub(crate) limit: Arc<ConnectionLimit>,
     pub(crate) admission: Arc<Admission>,
-    /// `None`: connections have no TLS.
+    /// `None` if TLS is disabled.
     pub(crate) tls: Option<Arc<TlsSettings>>,
     pub(crate) connections: OpenConnections,
     pub(crate) audit: Audit,
 }
 
-/// One port.
+/// Per-port state.
 struct Listener {
     acceptor: Acceptor,
     http: Http,
@@ -49,20 +49,22 @@ struct Listener {
     tasks: TaskTracker,
 }
 
-/// The permits of one connection.
+/// The permits held by a connection.
 #[derive(Default)]
 struct Permits {
     _socket: Option<OwnedSemaphorePermit>,
-    /// The permit for the TLS handshake. It is released when the handshake is done.
+    /// Held until the TLS handshake completes.
     handshake: Option<Permit>,
-    /// The permit that another connection can take over. `None` if this connection cannot be
-    /// evicted.
+    /// The permit that can be revoked to make room for another connection, or `None` if this
+    /// connection can't be evicted.
     evictable: Option<Permit>,
 }
 
 impl Acceptor {
-    /// Accepts connections until `closing`. Returns when all of them have ended. Connections of
-    /// other replicas run on `raft_runtime`. Without TLS, no client is known as a replica.
+    /// Accepts connections until `closing` is canceled, then waits for the open ones to finish.
+    ///
+    /// Connections from other replicas run on `raft_runtime`. This requires TLS, since replicas are
+    /// identified by their certificates.
     pub(crate) async fn serve(
         self,
         mut sockets: TcpListener,
@@ -71,7 +73,7 @@ impl Acceptor {
         raft_runtime: Handle,
         closing: CancellationToken,
     ) {
-        // The connections also end when this future is dropped.
+        // Drain the connections even if this future is dropped before `closing` fires.
         let draining = closing.child_token();
         let _end = draining.clone().drop_guard();
 
@@ -99,21 +101,21 @@ impl Acceptor {
 impl Listener {
     async fn accept(self: &Arc<Self>, sockets: &mut TcpListener) {
         loop {
-            // One connection in each round of the runtime, as with nginx's `multi_accept off`.
-            // Thousands of handshakes at once would all end late, and would delay the keepalives
-            // of open connections. The others wait in the accept queue, where they cost nothing.
+            // Accept one connection per scheduler pass, like nginx's `multi_accept off`. Running
+            // thousands of handshakes concurrently would slow them all down and delay keepalives on
+            // existing connections, whereas waiting in the accept queue is free.
             yield_now().await;
 
-            // Unlike Tokio's `accept`, axum's returns no error. It waits and tries again, for
-            // example when the process has no free file descriptor.
+            // Unlike Tokio's `accept`, axum's backs off and retries on errors, such as running out
+            // of file descriptors.
             let (socket, from) = axum::serve::Listener::accept(sockets).await;
             let Some(permits) = self.acquire(from).await else {
                 self.count(CloseReason::Limit);
                 continue;
             };
 
-            // Setting an option fails only if the connection is closed already, so errors are
-            // ignored.
+            // Setting socket options only fails if the connection is already closed, so ignore
+            // errors.
             let _ = socket.set_nodelay(true);
             let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE_TIME);
             let _ =
@@ -133,8 +135,8 @@ impl Listener {
         }
     }
 
-    /// Acquires the permits that a new connection needs before its client is known. Returns `None`
-    /// if the connection must be refused.
+    /// Acquires the permits that a connection needs before authentication, or returns `None` if it
+    /// must be rejected.
     async fn acquire(&self, from: SocketAddr) -> Option<Permits> {
         let limit = &self.acceptor.limit;
         let host = from.ip().to_canonical();
@@ -153,7 +155,8 @@ impl Listener {
         Some(permits)
     }
 
-    /// The permits that a client with a certificate gets on the main port, if any are free.
+    /// Acquires permits from the main port's pools. Returns `None` if the client has no certificate
+    /// or the pools are full.
     async fn acquire_as_identity(&self, client: &ClientConnection) -> Option<Permits> {
         client.identity()?;
 
@@ -169,8 +172,9 @@ impl Listener {
         Some(permits)
     }
 
-    /// Identifies the client, and starts the task that serves it. Returns an error if the client is
-    /// not trusted or gets no permit.
+    /// Authenticates the client and spawns a task to serve it.
+    ///
+    /// Fails if the handshake fails, the client isn't trusted or no permit is available.
     async fn open(
         self: &Arc<Self>,
         socket: TcpStream,
@@ -190,8 +194,8 @@ impl Listener {
 
         if port == Port::Http {
             entry.client.add_use(|| "HTTP".to_owned());
-            // Clients without a certificate can evict any connection of the port's own pool. So a
-            // client with a certificate changes to permits of the main port, if any are free.
+            // Anonymous clients can evict any connection in the HTTP pool, so move authenticated
+            // clients to the main port's pools when there is room.
             if let Some(protected) = self.acquire_as_identity(&entry.client).await {
                 permits = protected;
             }
@@ -210,8 +214,8 @@ impl Listener {
         Ok(())
     }
 
-    /// Runs the TLS handshake, and adds the client to the open connections. Another connection can
-    /// evict this one during the handshake.
+    /// Performs the TLS handshake and registers the connection. Fails early if the connection is
+    /// evicted in the meantime.
     async fn open_tls(
         &self,
         socket: TcpStream,
@@ -233,9 +237,8 @@ impl Listener {
         };
         permits.handshake = None;
 
-        // A revocation or the removal of a CA closes only connections that are listed. One that
-        // happened during the handshake has missed this client, so the client is checked again
-        // after it is listed.
+        // Revoking a certificate or removing a CA only closes registered connections. Check the
+        // client again after registering it, in case either happened during the handshake.
         let entry = acceptor.connections.add(client);
         let after = tls.credentials.current();
         let is_trusted = Arc::ptr_eq(&before, &after) || entry.client.is_accepted_by(&after);
@@ -246,8 +249,9 @@ impl Listener {
         Ok((socket, entry))
     }
 
-    /// Serves the connection until it ends or must be closed. The socket is boxed, because the task
-    /// would otherwise have room for it several times.
+    /// Serves the connection until it ends or has to be closed.
+    ///
+    /// The socket is boxed so that the future doesn't reserve space for several copies of it.
     async fn serve(
         self: Arc<Self>,
         socket: Box<ServerStream>,
@@ -277,7 +281,7 @@ impl Listener {
     }
 }
 
-/// Returns when the permit is evicted. Without a permit, it never returns.
+/// Waits until the permit is evicted. Never completes if `permit` is `None`.
 async fn evicted(permit: &mut Option<Permit>) {
     match permit {
         Some(permit) => permit.evicted().await,

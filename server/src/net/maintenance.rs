@@ -1,4 +1,4 @@
-//! Periodic work on connections: ends old ones, and reserves some for the other replicas.
+//! Background tasks that close expired connections and reserve connections for peers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use crate::net::Net;
 use crate::net::connection_limit::ConnectionLimit;
 use crate::raft::transport::Peers;
 
-/// How often the addresses of the other replicas are resolved.
+/// How often to re-resolve peer addresses.
 const RESERVE_INTERVAL: Duration = Duration::from_secs(5);
-/// How often the replica looks for connections that must end.
+/// How often to check for expired connections.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Makes clients leave connections that are too old for their certificates, or whose CA is no
-/// longer trusted.
+/// Periodically closes connections that have outlived their certificate or whose CA is no longer
+/// trusted.
 pub(super) async fn close_expired_connections(net: Arc<Net>) {
     let tls = net.tls.as_deref();
     let loaded = || tls.map(|tls| tls.credentials.current());
@@ -29,8 +29,8 @@ pub(super) async fn close_expired_connections(net: Arc<Net>) {
         {
             let clients = net.connections.clients();
             let now = Arc::clone(now);
-            // Verifying thousands of certificates takes a second, so it must not run on a thread of
-            // the runtime.
+            // Verifying thousands of certificates takes about a second, which is too long to block
+            // a runtime thread.
             let _ = spawn_blocking(move || {
                 for client in &clients {
                     if !client.is_accepted_by(&now) {
@@ -47,7 +47,7 @@ pub(super) async fn close_expired_connections(net: Arc<Net>) {
     }
 }
 
-/// Reserves connections for the hosts of the other replicas, which may change.
+/// Keeps connections reserved for peers as membership and addresses change.
 pub(super) async fn reserve_for_replicas(peers: Peers, limit: Arc<ConnectionLimit>) {
     loop {
         for address in peers.ids().into_iter().filter_map(|id| peers.address(id)) {

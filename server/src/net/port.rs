@@ -1,13 +1,14 @@
-//! The TCP ports of a replica that serve HTTP.
+//! A replica's HTTP-based ports.
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Port {
     /// gRPC for clients and other replicas, and the HTTP API over HTTP/2 for `trimtab console`.
     Main,
-    /// Clients of xDS. They may have no certificate, if the settings allow it.
+    /// xDS. Client certificates can be made optional on this port.
     Xds,
-    /// Probes, metrics, the HTTP API and the console, over HTTP/1.1. Probes have no certificate.
+    /// Probes, metrics, the HTTP API and the console, over HTTP/1.1. Probes don't need a
+    /// certificate.
     Http,
-    /// Eureka's API, over HTTP/1.1. It has the connection limits of the main port.
+    /// The Eureka API over HTTP/1.1. Shares the main port's connection limits.
     Eureka { allows_plaintext: bool },
 }

@@ -1,4 +1,4 @@
-//! Serves Raft messages on a runtime of their own, so that they wait for no other request.
+//! Serves Raft messages on a dedicated runtime, so that other requests can't delay them.
 
 use std::convert::Infallible;
 use std::io;
@@ -18,11 +18,11 @@ use tower::{Service as _, service_fn};
 use tracing::Instrument as _;
 use trimtab_tls::accept::ServerStream;
 
-/// Begins the paths of the requests between replicas.
+/// Path prefix for RPCs between replicas.
 const PEER_PATH: &str = "/trimtab.internal.v1.Peer/";
 
-/// Moves a socket to the current runtime. Otherwise its events would wait for the runtime that
-/// accepted it.
+/// Re-registers a socket with the current runtime, so that its I/O events no longer depend on the
+/// runtime that accepted it.
 pub(super) fn adopt(socket: &mut ServerStream) -> io::Result<()> {
     let socket = match socket {
         Either::Left(tls) => tls.get_mut().0.get_mut(),
@@ -33,7 +33,8 @@ pub(super) fn adopt(socket: &mut ServerStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns routes that run all requests except Raft messages on `runtime`, as they may take long.
+/// Wraps `routes` to run everything except Raft messages on `runtime`, since other requests may be
+/// slow.
 pub(super) fn offload_non_raft(routes: Routes, runtime: Handle) -> Routes {
     let respond = service_fn(move |request: Request<axum::body::Body>| {
         let peer_method = request.uri().path().strip_prefix(PEER_PATH);
@@ -53,7 +54,7 @@ pub(super) fn offload_non_raft(routes: Routes, runtime: Handle) -> Routes {
     Routes::from(Router::new().fallback_service(respond))
 }
 
-/// Runs a request on another runtime. A unary response is also encoded there.
+/// Handles a request on `runtime`. Unary responses are also encoded there.
 async fn respond_on(
     runtime: &Handle,
     response: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,

@@ -1,7 +1,8 @@
-//! Cuts off callers and other clients that do not read their responses.
+//! Disconnects clients that don't read their responses.
 //!
-//! A slow caller normally keeps its connection, and skips to the newest view. It loses the
-//! connection if it reads nothing for minutes, or if its responses need memory that is short.
+//! A slow caller normally stays connected and skips ahead to the latest view. It's only
+//! disconnected if it reads nothing for minutes, or if it falls behind while memory pressure is
+//! critical.
 
 use std::future::pending;
 use std::io;
@@ -14,17 +15,21 @@ use crate::net::admission::connection::Connection;
 use crate::net::admission::limits::{CATCH_UP_TIMEOUT, UNRESPONSIVE_TIMEOUT};
 use crate::net::admission::pressure_level::MemoryPressure;
 
-/// Fails the writes of a socket that takes no bytes. The ping of HTTP/2 does not close such a
-/// connection, because it first sends the reason.
+/// A timeout for writes to a socket that stays full.
+///
+/// An HTTP/2 ping timeout can't close such a connection, because it first has to write a GOAWAY
+/// frame.
 #[derive(Debug)]
 pub(super) struct UnresponsiveTimeout {
-    /// The timeout of the blocked write. It is set while the socket is full.
+    /// The deadline for the blocked write. Only set while the socket is full.
     blocked: Option<Pin<Box<Sleep>>>,
     last_read: Instant,
 }
 
-/// Returns when memory is critical, and the client has had too many unsent responses for a while.
-/// So an idle connection is never closed.
+/// Waits until the client fails to clear a response backlog in time while memory pressure is
+/// critical.
+///
+/// Never completes for an idle connection.
 pub(super) async fn wait_until_too_slow(connection: &Connection) {
     let mut pressure = connection.admission.pressure.subscribe();
     let is_critical = |pressure: &MemoryPressure| *pressure == MemoryPressure::Critical;
@@ -35,8 +40,7 @@ pub(super) async fn wait_until_too_slow(connection: &Connection) {
             return;
         }
     }
-    // The wait fails only if the sender of the pressure is dropped. The memory is then not known,
-    // so the client is never cut off.
+    // The sender was dropped, so memory pressure is unknown from now on. Keep the client connected.
     pending().await
 }
 
@@ -52,7 +56,7 @@ impl UnresponsiveTimeout {
         self.last_read = Instant::now();
     }
 
-    /// Returns the result of a write, or an error if the socket has been full for too long.
+    /// Passes through the result of a write, or fails it if the socket has been full for too long.
     pub(super) fn limit<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -68,7 +72,8 @@ impl UnresponsiveTimeout {
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Whether a write or a ping has timed out. hyper reports no error for a ping.
+    /// Returns whether a write or ping has timed out. hyper doesn't report ping timeouts, so
+    /// they're inferred from the last read.
     pub(super) fn has_expired(&self) -> bool {
         let is_blocked = self
             .blocked
@@ -91,7 +96,7 @@ mod tests {
     use crate::net::admission::methods::Methods;
 
     #[tokio::test(start_paused = true)]
-    async fn client_is_cut_off_only_if_it_is_slow_and_memory_is_critical() {
+    async fn disconnects_only_slow_clients_under_critical_pressure() {
         let admission = Arc::new(Admission::new(None, Arc::default(), Methods::default()));
         let pressure = admission.pressure.clone();
         pressure.send_replace(MemoryPressure::Critical);

@@ -1,12 +1,11 @@
-//! The socket of a connection: combines small writes, and fails if the client is silent or reads
-//! nothing.
+//! A socket wrapper that coalesces small writes and times out unresponsive clients.
 //!
-//! A connection that never sends a request would keep its permit for ever: HTTP/2 pings begin after
-//! the preface, and HTTP/1.1 has none.
+//! Without a timeout, a connection that never sends a request would hold its permit forever,
+//! because HTTP/2 pings only start after the preface and HTTP/1.1 has none.
 //!
-//! When one change is sent on hundreds of streams of a connection, each stream wakes the task of
-//! the connection. Without this type each update would be a system call and a packet. The first
-//! write waits until the other ready tasks have run. Then all updates are written together.
+//! When a change fans out to hundreds of streams on one connection, each stream wakes the
+//! connection's task, which would cost a system call and a packet per update. To batch them, the
+//! first write yields until the other ready tasks have run.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -22,17 +21,17 @@ use crate::net::slow_clients::UnresponsiveTimeout;
 
 mod opening;
 
-/// Size of the buffer before the first request, in bytes.
+/// Size of the read buffer used until the first request arrives.
 const OPENING_BUFFER_BYTES: usize = 1_024;
 
 #[derive(Debug)]
 pub(super) struct Socket<S> {
     socket: S,
     flush: Flush,
-    /// The bytes up to the first request. `None` after the first request.
+    /// Buffers input until the first request has been read, and is `None` afterward.
     opening: Option<Opening>,
     accepted: Instant,
-    /// The time at which the connection is closed, unless a request comes.
+    /// The deadline for receiving the preface or the first request.
     deadline: Pin<Box<Sleep>>,
     unresponsive: UnresponsiveTimeout,
     rejections: RejectionMetrics,
@@ -40,11 +39,11 @@ pub(super) struct Socket<S> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flush {
-    /// Nothing is buffered.
+    /// The next write yields to other tasks first.
     Idle,
-    /// The other ready tasks have run. Writes go to the socket.
+    /// The task has already yielded, so writes go straight to the socket.
     Writing,
-    /// All data was written. The next write waits again.
+    /// All data has been flushed. The next read resets the state to `Idle`.
     Flushed,
 }
 
@@ -71,8 +70,7 @@ impl<S> Socket<S> {
         }
     }
 
-    /// Whether to write now. If not, wakes the task again, so that it runs after the other ready
-    /// tasks.
+    /// Returns whether to write now. If not, reschedules the task behind the other ready tasks.
     fn begin_write(&mut self, context: &Context<'_>) -> bool {
         let due = self.flush != Flush::Idle;
         self.flush = Flush::Writing;
@@ -84,7 +82,7 @@ impl<S> Socket<S> {
 }
 
 impl<S: AsyncRead + Unpin> Socket<S> {
-    /// Reads up to the end of the first request.
+    /// Reads through `opening`, enforcing the deadline for the first request.
     fn poll_opening(
         &mut self,
         opening: &mut Opening,
@@ -118,8 +116,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // The task of a connection reads first each time it runs. So a read after a flush marks a
-        // new run, whose first write must wait for the other ready tasks again.
+        // The connection's task starts every poll with a read, so a read after a flush marks a new
+        // poll, whose first write should yield again.
         if self.flush == Flush::Flushed {
             self.flush = Flush::Idle;
         }
@@ -164,9 +162,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
         self.unresponsive.limit(context, written)
     }
 
-    /// h2 asks once before the first request. If it is false then, h2 copies messages of up to
-    /// 1 KiB into one buffer. Otherwise each message above 256 bytes is a system call, as most
-    /// deltas are.
+    /// Returns `false` until the first request, to make h2 coalesce small messages.
+    ///
+    /// h2 checks this once during setup. Without vectored writes, it copies messages of up to 1 KiB
+    /// into a single buffer. With them, every message over 256 bytes costs a system call, which
+    /// includes most deltas.
     fn is_write_vectored(&self) -> bool {
         self.opening.is_none() && self.socket.is_write_vectored()
     }
@@ -211,19 +211,19 @@ mod tests {
         }
     }
 
-    /// The time after which a connection is closed if the client sends `sent` and then nothing.
+    /// Returns how long a connection stays open if the client sends `sent` and then goes idle.
     async fn time_until_closed(sent: &[u8]) -> Duration {
         let (server, mut client) = duplex(64);
         let mut server = connection(server);
         let started = Instant::now();
         client.write_all(sent).await.expect("sent");
         let ended = server.read_to_end(&mut Vec::new()).await;
-        assert_eq!(ended.expect_err("too late").kind(), io::ErrorKind::TimedOut);
+        assert_eq!(ended.expect_err("read should time out").kind(), io::ErrorKind::TimedOut);
         started.elapsed()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn connection_without_request_ends_later_when_it_speaks_http2() {
+    async fn http2_preface_extends_first_request_deadline() {
         let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
         for (sent, limit) in [
             (&b""[..], PREFACE_TIMEOUT),
@@ -240,14 +240,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn connection_ends_when_its_socket_takes_no_bytes_for_long() {
+    async fn blocked_write_times_out() {
         let (server, mut client) = duplex(64);
         let mut server = connection(server);
         let started = Instant::now();
         let write = tokio::spawn(async move { server.write_all(&[0; 256]).await });
         sleep(UNRESPONSIVE_TIMEOUT / 2).await;
         client.read_exact(&mut [0; 32]).await.expect("read");
-        let ended = write.await.expect("no panic").expect_err("it is full");
+        let ended = write.await.expect("no panic").expect_err("write should time out");
         assert_eq!(ended.kind(), io::ErrorKind::TimedOut);
         let expected = UNRESPONSIVE_TIMEOUT * 3 / 2;
         let over = started.elapsed() - expected;
@@ -264,7 +264,7 @@ mod tests {
         let mut write = |bytes: &[u8]| Pin::new(&mut server).poll_write(&mut context, bytes);
         assert!(write(b"one").is_pending());
         assert_eq!(woken.0.load(Ordering::Relaxed), 1);
-        // The second call writes, also the data that came meanwhile.
+        // The retry succeeds and includes the data queued in the meantime.
         assert!(matches!(write(b"one, two"), Poll::Ready(Ok(8))));
         assert!(matches!(write(b"three"), Poll::Ready(Ok(5))));
     }

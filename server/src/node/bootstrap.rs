@@ -1,14 +1,14 @@
-//! The first start of a replica: it creates a cluster with its peers, or joins an existing one.
+//! Creates or joins a cluster the first time a replica starts.
 //!
-//! Before that, the replica answers only `Identify`, and sends the same request to the others. A
-//! replica whose data directory was emptied by mistake finds out here. The others know its id with
-//! another disk id, so it waits for `trimtab cluster readmit`. Otherwise it could vote twice in one
-//! term.
+//! Until it has a cluster, a replica only serves `Identify` and health checks, and polls its peers
+//! with `Identify`. This also detects an accidentally wiped data directory, because peers know the
+//! replica under a different disk ID. Such a replica could vote twice in one term, so it waits for
+//! `trimtab cluster readmit`.
 //!
-//! A replica that creates a cluster alone first listens for 1.2 s. If it was a member of another
-//! cluster, those members still try to reach it. If one does, the replica creates no cluster and
-//! waits until that cluster adds it again. If one does so later, the replica gives up its new
-//! registry and returns to that cluster (`older_cluster`).
+//! Before creating a single-member cluster, a replica listens for 1.2 seconds in case members of a
+//! former cluster are still trying to reach it. If they are, it waits to be readmitted instead. If
+//! they only make contact later, it abandons the new registry and rejoins them (see
+//! `older_cluster`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,28 +40,28 @@ use error::BootstrapError;
 use marker_files::MarkerFiles;
 use server::BootstrapServer;
 
-/// Time between two rounds of `Identify` requests.
+/// Interval between rounds of `Identify` requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a replica that creates a cluster alone waits for members of its former cluster. A
-/// leader sends heartbeats every 100 ms and reconnects after 500 ms. Without a leader, a member
-/// asks for votes at least once a second.
+/// How long to listen for a former cluster before creating a single-member one.
+///
+/// A leader sends heartbeats every 100 ms and reconnects after 500 ms, and a leaderless member
+/// requests votes at least once a second.
 const FORMER_CLUSTER_WAIT: Duration = Duration::from_millis(1_200);
 
-/// A replica that is a member of a cluster.
+/// The result of a successful bootstrap.
 #[derive(Debug)]
 pub struct Bootstrapped {
-    /// The listener, to be used by the gRPC server.
+    /// The listener, handed back for use by the main gRPC server.
     pub listener: TcpListener,
-    /// Whether the cluster was created just now, without data.
+    /// Whether bootstrapping created a new, empty cluster.
     pub is_new_cluster: bool,
 }
 
-/// Creates or joins a cluster, unless the data directory belongs to one already. Waits without
-/// limit for the other founders.
+/// Creates or joins a cluster, unless the data directory already belongs to one.
 ///
-/// `is_new_address` is set if the system has just chosen the port, so that no other replica can
-/// know this one.
+/// Waits indefinitely for the other initial members. `is_new_address` means that the OS just
+/// assigned the port, so no former cluster can know this address.
 pub async fn bootstrap(
     listener: TcpListener,
     acceptor: &Acceptor,
@@ -73,8 +73,8 @@ pub async fn bootstrap(
 ) -> Result<Bootstrapped, BootstrapError> {
     let identity = storage.identity();
     if identity.cluster_id != 0 {
-        // The data directory belongs to a cluster, so there is nothing to rejoin. A marker may be
-        // left from a time when the directory was empty, before its data was put back.
+        // The directory already belongs to a cluster, so any rejoin marker is stale. One is left
+        // behind if the replica started with an empty directory and its data was later put back.
         markers.remove_rejoin()?;
         return Ok(Bootstrapped {
             listener,
@@ -100,8 +100,8 @@ pub async fn bootstrap(
     match decision {
         Decision::Create(initial_members) => {
             start::bootstrap(storage, &initial_members)?;
-            // An older cluster may still know this address. The marker allows the replica to give
-            // up the new cluster if a member of the older one contacts it.
+            // A former cluster may still know this address. The marker lets the replica abandon the
+            // new cluster if one of those members makes contact.
             if initial_members.len() == 1 && !is_new_address {
                 markers.write_new(cluster_id(&initial_members))?;
             }
@@ -117,8 +117,8 @@ pub async fn bootstrap(
     })
 }
 
-/// Serves `Identify` and asks the others until it is clear which cluster this replica belongs to. A
-/// sole founder listens for at least `listen_for`.
+/// Serves `Identify` and polls peers until it's clear which cluster this replica belongs to. Waits
+/// at least `listen_for` before deciding on a single-member cluster.
 async fn decide(
     listener: &std::net::TcpListener,
     acceptor: &Acceptor,
@@ -131,7 +131,9 @@ async fn decide(
     let mut initial = match markers.members()? {
         Some(members) if matches!(initial, InitialCluster::New(_)) => {
             tracing::warn!(
-                "replica {} lost its data earlier, and waits until the cluster at {} readmits it. To create a new cluster instead, remove {} and start the replica again",
+                "replica {} previously lost its data and is waiting to be readmitted by the \
+                 cluster at {}. To create a new cluster instead, delete {} and restart the \
+                 replica",
                 replica.id,
                 members.join(","),
                 rejoin.display()
@@ -153,7 +155,7 @@ async fn decide(
             _ => None,
         };
 
-        // The server is also closed after an error, so that the port is free for the next start.
+        // Close the server before propagating any error, so that the port is free for a restart.
         server.close().await;
         let decision = decision?;
         let Some(member) = contact else {
@@ -161,7 +163,9 @@ async fn decide(
         };
 
         tracing::warn!(
-            "replica {} has an empty data directory, but replica {} at {} knows it as a member of cluster {:016x}. It waits until this cluster readmits it. To create a new cluster instead, stop the other replicas, remove {}, and start this replica again",
+            "replica {} has an empty data directory, but replica {} at {} lists it as a member \
+             of cluster {:016x}; waiting to be readmitted. To create a new cluster instead, stop \
+             the other replicas, delete {} and restart this replica",
             replica.id,
             member.id,
             member.address,
@@ -174,8 +178,8 @@ async fn decide(
     }
 }
 
-/// Returns a member of another cluster that has contacted this founder. A sole founder waits up to
-/// `listen_for` for one.
+/// Returns a member of another cluster that has contacted this replica, if any. Waits up to
+/// `listen_for` if this replica is the only initial member.
 async fn wait_for_former_cluster(
     server: &BootstrapServer,
     initial_members: &BTreeMap<ReplicaId, Member>,
@@ -187,13 +191,13 @@ async fn wait_for_former_cluster(
     } else {
         Duration::ZERO
     };
-    server.set_waiting_for("members that may know it");
+    server.set_waiting_for("possible contact from a former cluster");
     let member = server
         .wait_for_contact(cluster_id(initial_members), wait)
         .await?;
 
-    // Messages from another founder are ignored. That founder has just answered that it is in no
-    // other cluster, so its messages are from before it lost its data.
+    // Ignore messages from another initial member. It just reported that it isn't in another
+    // cluster, so it must have sent them before losing its data.
     let is_initial_member = initial_members
         .get(&member.id)
         .is_some_and(|initial_member| initial_member.address == member.address);
@@ -204,7 +208,7 @@ async fn wait_for_former_cluster(
     }
 }
 
-/// The addresses of a member's cluster: its own, and those of the other voters if it returns them.
+/// Returns `member`'s address, followed by those of any other voters it reports.
 async fn fetch_members(member: &OtherMember, replica: &NewReplica) -> Vec<String> {
     let response = identify_at(
         &replica.dialer,
@@ -258,10 +262,10 @@ async fn poll_until_decided(
             }
         };
 
-        // A cluster adds no replica whose answer lists founders, because that replica is about to
-        // create another cluster. So a replica that waits for admission leaves them out. This holds
-        // for one round only: if all replicas lose their data one after another, they must still be
-        // able to create a new cluster.
+        // A cluster won't add a replica that advertises initial members, since that replica is
+        // about to create its own cluster, so omit them while waiting for admission. This is
+        // decided anew each round so that replicas can still create a cluster if they all lose
+        // their data in turn.
         let mut response = identify_response(replica, initial);
         let waiting_for = match decision {
             Decision::Wait(waiting_for) => waiting_for,

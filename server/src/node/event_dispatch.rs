@@ -1,4 +1,4 @@
-//! Passes applied events to watches and leases.
+//! Dispatches state machine events to views, leases, the audit log and the timeline.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::raft::apply_listener::ApplyListener;
 use crate::raft::status::ConsensusStatus;
 use crate::wall_clock;
 
-/// Receives the events of the log in order.
+/// Receives applied events in log order.
 #[derive(Debug)]
 pub(super) struct EventDispatcher {
     pub(super) audit: Audit,
@@ -31,15 +31,14 @@ pub(super) struct EventDispatcher {
     pub(super) timeline: Arc<Timeline>,
     pub(super) tls: Option<Arc<TlsSettings>>,
     pub(super) connections: OpenConnections,
-    /// The start of this replica. `disruptions` counts time from then.
+    /// When this replica started, which is the time origin for `disruptions`.
     pub(super) started: Instant,
-    /// The revision after the last batch of events or snapshot. A route with a higher revision has
-    /// changed since.
+    /// The revision as of the last event batch or snapshot, used to detect route changes.
     pub(super) published: Revision,
 }
 
 impl EventDispatcher {
-    /// Closes the connections of revoked identities, and refuses new ones.
+    /// Closes existing connections from revoked identities and rejects new ones.
     fn apply_revocations(&self, registry: &Registry) {
         let Some(tls) = &self.tls else { return };
         tls.set_revoked(registry.revoked().keys().map(Identity::as_str));
@@ -47,7 +46,7 @@ impl EventDispatcher {
             .close(|client| client.is_revoked(&tls.credentials));
     }
 
-    /// Removes load reports of groups that ended, and notes drains and a change of the route.
+    /// Discards load reports for deleted groups, and records drains and route changes.
     fn update_reports(&self, registry: &Registry, name: &ServiceName, before: Revision) {
         let service = registry.service(name);
         self.callers.reports.retain_groups(name, |called_group| {
@@ -72,8 +71,7 @@ impl EventDispatcher {
         }
     }
 
-    /// Remembers the capacity of a service whose only group with weight has new SUSPECT
-    /// instances.
+    /// Records a service's capacity when instances in its only active group become suspect.
     fn record_losses(&self, registry: &Registry, events: &[Event]) {
         let has_weight = |key: &LeaseKey| {
             let Some(service) = registry.service(&key.service) else {
@@ -112,13 +110,13 @@ impl EventDispatcher {
     }
 }
 
-/// Whether each group with weight has a ready instance.
+/// Returns whether every active group has a ready instance.
 fn is_served(service: &Service) -> bool {
     let Some(route) = service.route() else {
         return true;
     };
 
-    // The instances are read only once, because this runs on the Raft thread, and a service can
+    // Make a single pass over the instances, since this runs on the Raft thread and a service can
     // have 100 groups and 20,000 instances.
     let mut unserved: BTreeSet<&GroupName> = route.weights.iter().map(|(group, _)| group).collect();
     for instance in service.instances() {
@@ -141,7 +139,7 @@ impl ApplyListener for EventDispatcher {
         self.instances.lessor.lock().on_applied(events);
         self.instances.keepalives.applied(registry, events);
 
-        // Publish a service once, also when several commands changed it.
+        // Publish each service only once, even if several commands changed it.
         let mut changed: Vec<&ServiceName> = events
             .iter()
             .filter_map(|event| match event {

@@ -1,4 +1,4 @@
-//! Opens the ports of a replica, each at the right moment of its start, and serves them.
+//! Binds and serves the replica's ports, each at the appropriate stage of startup.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use crate::net::listener::Acceptor;
 use crate::node::NodeError;
 use crate::tasks::Supervisor;
 
-/// The ports beside the main one. `None`: not configured, or not open yet.
+/// The optional listeners. Each is `None` if it isn't configured or hasn't been opened yet.
 pub(super) struct Ports {
     acceptor: Acceptor,
     xds: Option<XdsServer>,
@@ -31,8 +31,10 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Opens the HTTP port before the cluster exists, because a supervisor stops a process that
-    /// does not answer its probe. The xDS port is only reserved.
+    /// Starts the HTTP server and reserves the xDS port.
+    ///
+    /// This runs before bootstrapping, because a supervisor would kill a process that doesn't
+    /// respond to its liveness probe.
     pub(super) fn open(
         listeners: Listeners,
         acceptor: &Acceptor,
@@ -49,7 +51,8 @@ impl Ports {
         })
     }
 
-    /// Only a member of a cluster opens DNS and Eureka. Until then, clients ask another replica.
+    /// Binds the DNS and Eureka ports. They stay closed until the replica belongs to a cluster, so
+    /// that clients fail over to another replica.
     pub(super) async fn open_as_member(&mut self, config: &Config) -> Result<(), NodeError> {
         if let Some(address) = config.listeners.dns {
             let bound = DnsServer::bind(address).await;
@@ -62,7 +65,7 @@ impl Ports {
         Ok(())
     }
 
-    /// The addresses, with the ports that the system chose.
+    /// Returns the bound addresses, including any OS-assigned ports.
     pub(super) fn addresses(&self) -> Listeners {
         Listeners {
             xds: self.xds.as_ref().map(XdsServer::address),
@@ -72,7 +75,8 @@ impl Ports {
         }
     }
 
-    /// Serves all ports. Returns the task of the main port, which ends after `closing`.
+    /// Starts serving on all ports. Returns the main port's task, which exits after `closing` is
+    /// canceled.
     pub(super) fn serve(
         self,
         tasks: &Supervisor,

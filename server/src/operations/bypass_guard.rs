@@ -1,4 +1,4 @@
-//! Refuses a teardown while the instances serve calls that no caller reports.
+//! Rejects a teardown while the group's own metrics show traffic that no caller reports.
 
 use std::time::Duration;
 
@@ -14,14 +14,15 @@ use trimtab_registry::view::ServiceView;
 use crate::operations::Operations;
 use crate::operations::scrape::Endpoint;
 
-/// The time between the two scrapes, and the limit of each. A client gives an attempt only 2.5 s.
+/// The interval between the two scrapes, and the timeout for each. Kept short because clients time
+/// out an attempt after 2.5 s.
 const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
 
 /// A group whose own metrics show requests that probes don't explain.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "group {group} of service {service} has served {} calls in {SAMPLE_WINDOW:?}, by its own \
-     metrics: {}. Find the callers that ignore the weights, or keep old connections",
+    "{service} {group} is still serving traffic: its metrics show {} requests in \
+     {SAMPLE_WINDOW:?} to {}. Check for callers that bypass the weights or hold old connections",
     .requests.requests(),
     probes::busiest(.requests)
 )]
@@ -36,17 +37,20 @@ pub(super) struct StillServing {
 enum SampleError {
     #[error(transparent)]
     Scrape(#[from] ScrapeError),
-    #[error("they have no known series of calls")]
+    #[error("no recognized request metric")]
     NoSeries,
-    #[error("its counters have fallen")]
+    #[error("counters were reset")]
     CounterReset,
 }
 
 impl Operations {
-    /// Returns a warning if an endpoint cannot be read, or has served a few calls.
+    /// Scrapes the group's instances to check that they are idle.
+    ///
+    /// Returns a warning if an instance can't be sampled, or if its few requests could be probes.
     ///
     /// # Errors
-    /// The reason for the refusal, with the routes.
+    ///
+    /// Returns [`StillServing`] if there is more traffic than probes can explain.
     pub(super) async fn check_bypass(
         &self,
         view: &ServiceView,
@@ -86,7 +90,8 @@ impl Operations {
                 }
                 Err(reason) => {
                     warning = Some(format!(
-                        "the metrics of instance {} do not show whether it still gets calls: {reason}",
+                        "cannot tell from its metrics whether instance {} is still receiving \
+                         traffic: {reason}",
                         instance.id()
                     ))
                 }
@@ -103,14 +108,14 @@ impl Operations {
 
         if warning.is_none() && requests.requests() > 0 {
             warning = Some(format!(
-                "group {group} has still served calls, which may be probes: {}",
+                "group {group} is still serving a few requests, which may be probes: {}",
                 probes::busiest(&requests)
             ));
         }
         Ok(warning)
     }
 
-    /// The calls that an instance serves between two scrapes.
+    /// Returns the requests that `instance` serves between two scrapes.
     async fn sample_requests(&self, instance: &Instance) -> Result<Table, SampleError> {
         let scrape = async || {
             self.scraper

@@ -1,4 +1,4 @@
-//! Changes by operators: shift, rollback, teardown, drain and forget, each behind its guards.
+//! Guards and executes the shift, rollback, teardown, drain and forget operations.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,11 +29,12 @@ use crate::operations::teardown_guard::{IDLE_FOR_DEFAULT, InUse, TeardownCheck};
 use crate::raft::transport::query::QUERY_TIMEOUT;
 use crate::wall_clock;
 
-/// How long a shift waits for the load reported to other replicas.
+/// Timeout for fetching load reports from other replicas before a shift.
 const LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Operations {
-    /// Changes routes. Refuses to give more calls to a release that is clearly worse.
+    /// Changes routes. Unless forced, rejects shifting traffic to a release that is significantly
+    /// worse.
     pub(crate) async fn shift(
         &self,
         client: Principal,
@@ -85,7 +86,7 @@ impl Operations {
         })
     }
 
-    /// Takes calls back from a group, or restores an earlier route.
+    /// Rolls back a group or restores an earlier route.
     pub(crate) async fn rollback(
         &self,
         client: Principal,
@@ -99,8 +100,8 @@ impl Operations {
         }
 
         let before = self.cluster.raft.registry();
-        // The status only serves for warnings. A rollback must not wait for other replicas, so it
-        // uses the last status, which can be some seconds old.
+        // A rollback must not wait for other replicas, so base the warnings on the cached status,
+        // which may be a few seconds old.
         let status = self.monitor.last_status();
 
         let outcome = self
@@ -126,7 +127,7 @@ impl Operations {
         })
     }
 
-    /// Ends a group. Refuses while callers may still use it.
+    /// Tears down a group. Unless forced, rejects the request while callers may still be using it.
     pub(crate) async fn teardown(
         &self,
         client: Principal,
@@ -151,8 +152,8 @@ impl Operations {
             "teardown requested"
         );
 
-        // A dry run comes before the guards. If both would refuse the teardown, the reason that
-        // `apply` gives is more precise.
+        // Do a dry run before the guards, because the state machine gives a more precise error when
+        // both would reject the teardown.
         let planned = self
             .execute_as(&client, Command::Teardown(command.clone()), true)
             .await?;
@@ -171,7 +172,7 @@ impl Operations {
             let warnings = self
                 .guard_teardown(&mut single, idle_for, ignores_alarms)
                 .await
-                .inspect_err(|status| debug!(reason = status.message(), "teardown refused"))?;
+                .inspect_err(|status| debug!(reason = status.message(), "teardown rejected"))?;
             debug!(service = %single.service, group = %single.group, "teardown guards passed");
             notes.extend(warnings);
             command.expected = single.expected;
@@ -180,14 +181,14 @@ impl Operations {
             if count > 0 {
                 eureka_instances += count;
                 notes.push(format!(
-                    "Eureka has no request that stops an instance, and {} has {count}. Stop them \
-                     yourself",
+                    "Eureka instances can't be stopped remotely; stop the {count} in {} manually",
                     single.group
                 ));
             }
         }
 
-        // If nothing was selected, no guard has run, so the command must not select again.
+        // If the dry run selected no groups, return its result. Running the command could select a
+        // group that the guards never checked.
         let outcome = if groups.is_empty() {
             planned
         } else {
@@ -211,7 +212,7 @@ impl Operations {
         }
     }
 
-    /// Drains an instance, ends its drain, or overrides its capacity.
+    /// Drains or undrains an instance, or overrides its capacity.
     pub(crate) async fn adjust_instance(
         &self,
         client: Principal,
@@ -239,7 +240,7 @@ impl Operations {
         }
     }
 
-    /// Deletes services without instances.
+    /// Deletes services that have no instances.
     pub(crate) async fn forget(
         &self,
         client: Principal,
@@ -264,7 +265,7 @@ impl Operations {
         }
     }
 
-    /// Executes a command, or only checks it.
+    /// Proposes a command, or only validates it if `dry_run` is set.
     pub(super) async fn execute(&self, command: Command, dry_run: bool) -> Result<Outcome, Status> {
         let result = if dry_run {
             self.cluster.raft.dry_run(command).await
@@ -280,15 +281,17 @@ impl Operations {
         Ok(result?)
     }
 
-    /// Finds a release that would get more calls although it is clearly worse. Load is
-    /// not part of the replicated state, so `apply` cannot check this. Also returns warnings.
+    /// Checks whether `shift` sends more traffic to a significantly worse release. Returns the
+    /// rejection message, if any, and warnings.
+    ///
+    /// The state machine can't check this, because load isn't replicated.
     async fn check_error_rates(
         &self,
         client: &Principal,
         shift: &Shift,
     ) -> Result<(Option<String>, Vec<String>), Status> {
-        // Services with a live rollout are not checked. There, `apply` either refuses the shift
-        // with a better reason, or the shift is a repair that must not be blocked.
+        // Skip services with a live rollout. Either the state machine rejects the shift with a
+        // better error, or the shift is a fix that must not be blocked.
         let registry = self.cluster.raft.registry();
         let services: Vec<ServiceName> = shift
             .shifts
@@ -302,8 +305,8 @@ impl Operations {
         for replica in load.unreachable.iter() {
             if self.callers.poller.was_serving(*replica) {
                 warnings.push(format!(
-                    "replica {replica} did not answer: failed calls that its callers reported are \
-                     not known"
+                    "replica {replica} did not respond, so errors reported by its callers were \
+                     not checked"
                 ));
             }
         }
@@ -329,9 +332,9 @@ impl Operations {
             return Ok((None, warnings));
         }
 
-        // The guard needs the resulting weights, which a request for an even share does not name. A
-        // dry run returns them, and also detects a repeated request. It sets `force` to skip the
-        // other guards, which the real command checks later.
+        // A request for an even share doesn't specify weights, so do a dry run to compute them,
+        // which also detects retried requests. `force` skips the other guards, which still apply to
+        // the real command.
         let mut plan = shift.clone();
         plan.change.force = true;
         let changes = match self.execute_as(client, Command::Shift(plan), true).await? {
@@ -354,7 +357,7 @@ impl Operations {
         Ok((failures, warnings))
     }
 
-    /// Warnings about the changed settings that connected callers cannot obey.
+    /// Returns warnings for the changed settings that connected callers don't support.
     async fn unsupported_setting_warnings(&self, outcome: &RouteUpdate) -> Vec<String> {
         let mut changes = Vec::new();
         for change in outcome.changes.iter() {
@@ -385,7 +388,7 @@ impl Operations {
         warnings
     }
 
-    /// Runs the guards of a teardown. Returns their warnings.
+    /// Runs the teardown guards and returns their warnings.
     async fn guard_teardown(
         &self,
         teardown: &mut Teardown,
@@ -398,7 +401,7 @@ impl Operations {
         self.check_unused(teardown, idle_for).await
     }
 
-    /// Counts the instances of the group that have registered through Eureka.
+    /// Counts the group's instances that registered through Eureka.
     fn count_eureka_instances(&self, teardown: &Teardown) -> u32 {
         let registry = self.cluster.raft.registry();
         registry
@@ -410,8 +413,10 @@ impl Operations {
             .count() as u32
     }
 
-    /// Refuses a teardown while callers may still use the group. Sets the expected route revision
-    /// to the one that was checked. Returns warnings.
+    /// Rejects a teardown while callers may still be using the group, and otherwise returns any
+    /// warnings.
+    ///
+    /// Also pins `teardown` to the route revision that was checked.
     async fn check_unused(
         &self,
         teardown: &mut Teardown,
@@ -435,7 +440,7 @@ impl Operations {
             service: &teardown.service,
             group: &teardown.group,
             route_revision: route_revision.0,
-            // By default, a teardown that ends the remaining streams needs no quiet time.
+            // With `end_streams_after`, no idle period is required by default.
             idle_for: idle_for.unwrap_or(if end_streams_after.is_zero() {
                 IDLE_FOR_DEFAULT
             } else {
@@ -446,8 +451,8 @@ impl Operations {
 
         let mut services = vec![teardown.service.clone()];
         services.extend(teardown.service.for_group(&teardown.group));
-        // The callers are asked before the load is read. A call that ends meanwhile is then either
-        // in flight or in the load.
+        // Query in-flight requests before load, so that a request that completes in between shows
+        // up in at least one of them.
         let callers = self.callers.ack_collector.collect(&services).await;
         let load = self.monitor.load(&services, QUERY_TIMEOUT).await;
 
@@ -455,8 +460,8 @@ impl Operations {
             .check(&callers, &load)
             .map_err(|in_use| match in_use {
                 InUse::Transient(reason) if view.route.rules.targets(&teardown.group) => {
-                    let list = format!("`trimtab rules {}` lists", teardown.service);
-                    let message = format!("{reason}. Rules still send calls to it: {list} them");
+                    let list = format!("trimtab rules {}", teardown.service);
+                    let message = format!("{reason}. Rules still route traffic to this group; see `{list}`");
                     forceable_rejection(Reason::NotReady, message)
                 }
                 InUse::Transient(reason) => forceable_rejection(Reason::NotReady, reason),
@@ -471,7 +476,7 @@ impl Operations {
     }
 }
 
-/// Logs the revision of a committed command, and each route that it has changed.
+/// Logs a committed command's revision and any routes that it changed.
 pub(super) fn log_commit(outcome: &Outcome) {
     match outcome {
         Outcome::Shifted(routed) | Outcome::RolledBack(routed) => log_routes(routed),
@@ -509,7 +514,7 @@ fn log_routes(routed: &RouteUpdate) {
     }
 }
 
-/// The revision and the changed routes of an outcome, as a response has them.
+/// Converts a route update to the revision and changes for a response.
 pub(super) fn routed(routed: &RouteUpdate) -> (u64, Vec<RouteChange>) {
     let changes = routed
         .changes

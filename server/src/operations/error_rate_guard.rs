@@ -1,5 +1,6 @@
-//! Refuses to give more calls to a release that is clearly worse than one that would lose them
-//! (pure). It uses the same findings as the alarms.
+//! Rejects shifting traffic from one release to a significantly worse one (pure).
+//!
+//! The guard uses the same findings as the alarms.
 
 use std::sync::Arc;
 
@@ -15,16 +16,16 @@ use trimtab_rollout::stored_checkpoint;
 use crate::advice;
 use crate::monitor::alarms::requests;
 
-/// What the calls of a service say about a change of its weights.
+/// The result of checking a weight change against a service's recent load.
 #[derive(Debug, Default)]
 pub(crate) struct GuardResult {
-    /// The first release that gains weight and is clearly worse, with the numbers.
+    /// The error message for the first significantly worse release that would gain weight.
     pub(crate) rejection: Option<String>,
-    /// The faulty instances of the releases that gain weight.
+    /// Warnings about failing instances in the releases that would gain weight.
     pub(crate) warnings: Vec<String>,
 }
 
-/// Whether any change of the weights could have objections.
+/// Returns `true` if any weight change could trigger a rejection or warning.
 pub(crate) fn has_findings(evidence: &Evidence<'_>) -> bool {
     let groups: Vec<GroupName> = evidence
         .view
@@ -37,7 +38,7 @@ pub(crate) fn has_findings(evidence: &Evidence<'_>) -> bool {
         .is_empty()
 }
 
-/// Checks the releases that gain weight in a change against those that lose it.
+/// Compares the releases that gain weight in `change` with those that lose it.
 pub(crate) fn check(
     change: &RouteChange,
     service: &Service,
@@ -72,16 +73,17 @@ pub(crate) fn check(
             result.rejection.get_or_insert_with(|| {
                 let problem = requests::from_finding(name, finding.clone()).problem();
                 let rollback = advice::action(Verb::Rollback, name.as_str(), group.as_str());
-                format!("in service {name}, {problem}. To take {group} back: {rollback}")
+                format!("service {name}: {problem}. To roll back {group}: {rollback}")
             });
         }
     }
     result
 }
 
-/// Whether a finding about `group` refuses the change. An operator who returns to an older release
-/// is probably repairing an outage. So such a return is refused only if that release has had faults
-/// in the last seconds.
+/// Returns `true` if a finding about `group` should block the change.
+///
+/// An operator who returns to an older release is probably fixing an outage, so that is only
+/// blocked by errors from the last few seconds.
 fn should_reject(finding: &Finding, group: &GroupName, service: &Service) -> bool {
     let fails_now = finding.is_recent && finding.subject.kind() == Kind::ReleaseHighErrorRate;
     finding
@@ -90,8 +92,9 @@ fn should_reject(finding: &Finding, group: &GroupName, service: &Service) -> boo
         .is_some_and(|better| fails_now || !service.is_older(group, better))
 }
 
-/// Warns if a change takes calls from a canary whose rollout has found the control worse. A
-/// rollback is never refused for that, because the operator may know better.
+/// Warns about moving traffic off a canary when analysis found that the control is worse.
+///
+/// This never blocks a rollback, because the operator may have more context.
 pub(crate) fn worse_controls(before: &Registry, changes: &[Arc<RouteChange>]) -> Vec<String> {
     let warnings = changes.iter().filter_map(|change| {
         let newest = before.rollouts().for_service(&change.service).next();
@@ -106,12 +109,12 @@ pub(crate) fn worse_controls(before: &Registry, changes: &[Arc<RouteChange>]) ->
         })?;
 
         let problem = stored.analysis?.control_problem;
-        (!problem.is_empty()).then(|| format!("this may do harm, because {problem}"))
+        (!problem.is_empty()).then(|| format!("this could make things worse: {problem}"))
     });
     warnings.collect()
 }
 
-/// Warns if a change gives calls to a release that has an alarm about its failures.
+/// Warns about moving traffic to a release that has an error rate alarm.
 pub(crate) fn failing_targets(
     services: &[DescribeResponse],
     changes: &[Arc<RouteChange>],
@@ -127,14 +130,14 @@ pub(crate) fn failing_targets(
                 .parse()
                 .is_ok_and(|group| gain(change, &group) > 0);
             if gains && alarm.kind() == AlarmKind::ReleaseHighErrorRate {
-                warnings.push(format!("this may do harm, because {}", alarm.message));
+                warnings.push(format!("this could make things worse: {}", alarm.message));
             }
         }
     }
     warnings
 }
 
-/// The weight that a group gains in a change. It is negative if the group loses weight.
+/// Returns the change in `group`'s weight in basis points, which is negative for a decrease.
 fn gain(change: &RouteChange, group: &GroupName) -> i64 {
     let before = change
         .before

@@ -1,4 +1,4 @@
-//! Scrapes one instance, and says what a rollout could judge by its metrics.
+//! Scrapes one instance and reports which canary analysis signals its metrics support.
 
 use tonic::Status;
 use trimtab_load::scrape::names::{Metric, Peer};
@@ -15,11 +15,11 @@ use crate::operations::Operations;
 use crate::operations::principal::Principal;
 use crate::operations::scrape::{Endpoint, SCRAPE_TIMEOUT};
 
-const NO_REQUESTS: &str = "many exporters count from the first call on. Otherwise turn on the server \
-    metrics of Spring Boot Actuator, OpenTelemetry or gRPC, or export http_requests_total with the \
-    labels handler and code";
-const NO_ROUTES: &str = "turn on the label of the route, such as includePath. Without it, probes \
-    count as calls, and an instance needs over 2 calls a second";
+const NO_REQUESTS: &str = "send a request first, since many exporters create the series lazily. If it's still missing, \
+     enable Spring Boot Actuator, OpenTelemetry or gRPC server metrics, or export \
+     http_requests_total with handler and code labels";
+const NO_ROUTES: &str = "enable the route label (for example, with includePath). Without it, probes count as traffic \
+     and each instance needs over 2 requests per second";
 
 impl Operations {
     pub(crate) async fn inspect_metrics(
@@ -42,7 +42,7 @@ impl Operations {
             .instances()
             .filter(|instance| wanted.is_empty() || instance.id().as_str() == wanted);
 
-        // An instance with an endpoint is preferred, and among those a ready one.
+        // Prefer instances with a metrics endpoint, and then ready ones.
         let instance = instances.min_by_key(|instance| {
             (
                 Endpoint::from_instance(instance).is_err(),
@@ -51,14 +51,14 @@ impl Operations {
         });
         let instance = instance.ok_or_else(|| {
             Status::not_found(format!(
-                "service {name} has no instance {}. To list them: trimtab resolve {name}",
+                "service {name} has no instance {}. To list its instances: trimtab resolve {name}",
                 quoted(wanted)
             ))
         })?;
 
         let unreadable = |at: String, error| {
             Status::failed_precondition(format!(
-                "the metrics of instance {}{at} cannot be read: {error}",
+                "failed to scrape instance {}{at}: {error}",
                 instance.id()
             ))
         };
@@ -79,11 +79,11 @@ impl Operations {
     }
 }
 
-/// The rows about the calls that the instance has served.
+/// Returns the rows for the instance's inbound request metrics.
 fn request_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
     let requests = &scrape.requests;
     let mut served = row(
-        "served calls",
+        "served requests",
         "error-rate success-rate service",
         scrape.served.map(|_| requests.requests().to_string()),
         NO_REQUESTS,
@@ -91,11 +91,11 @@ fn request_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
     let series = match scrape.served {
         Some(series) if requests.requests() > 0 => series,
         _ => {
-            let advice = "it needs a served call that is no probe";
+            let advice = "send the instance at least one request that isn't a probe";
             return vec![served, row("latency", "latency", None, advice)];
         }
     };
-    served.advice = format!("from {}. Most: {}", series.count, probes::busiest(requests));
+    served.advice = format!("from {}; busiest routes: {}", series.count, probes::busiest(requests));
 
     let routes = requests
         .methods()
@@ -119,12 +119,12 @@ fn request_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
             "latency",
             "latency",
             mean,
-            &format!("turn on {}, with the same routes", series.sum),
+            &format!("enable {} with the same route labels", series.sum),
         ),
     ]
 }
 
-/// The rows about the resources of the process, its outgoing calls, and the named counters.
+/// Returns the rows for resource usage, outbound requests and custom counters.
 fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> {
     let value = |metric| {
         scrape.metrics.get(&metric).map(|value| match metric {
@@ -135,13 +135,13 @@ fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> 
     };
     let known = |metric: Metric, signal| {
         let series: Vec<_> = metric.series().collect();
-        let advice = format!("turn on {}, if your exporter has it", series.join(" or "));
+        let advice = format!("enable {} if your exporter supports it", series.join(" or "));
         row(metric.noun(), signal, value(metric), &advice)
     };
 
     let mut rows = vec![known(Metric::Cpu, "cpu")];
     if value(Metric::Compiler).and(value(Metric::Cpu)).is_some() {
-        "it is not judged while a new JVM compiles".clone_into(&mut rows[0].advice);
+        "not analyzed during JVM warmup".clone_into(&mut rows[0].advice);
     }
 
     let outgoing = Peer::ALL
@@ -150,8 +150,9 @@ fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> 
         .filter(|metric| value(*metric).is_some());
     rows.extend(outgoing.map(|metric| known(metric, "outbound-requests")));
     if rows.len() == 1 {
-        let advice = "turn on the client metrics of Spring Boot, OpenTelemetry or gRPC, or name your own with --counter";
-        rows.push(row("outgoing calls", "outbound-requests", None, advice));
+        let advice = "enable Spring Boot, OpenTelemetry or gRPC client metrics, or specify your own with \
+             --counter";
+        rows.push(row("outbound requests", "outbound-requests", None, advice));
     }
 
     rows.extend(Metric::GAUGES.map(|metric| known(metric, "resource-growth")));
@@ -162,10 +163,10 @@ fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> 
             &counter.series,
             "counters",
             value(Metric::Named(index)),
-            "no series has this name",
+            "check the metric name, which matches no series",
         );
         if row.found == "0" {
-            row.advice = "nothing is counted yet, or no series has these labels".to_owned();
+            row.advice = "the counter is still zero, or no series matches these labels".to_owned();
         }
         row
     }));

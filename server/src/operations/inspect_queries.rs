@@ -1,4 +1,4 @@
-//! Runs PromQL queries once for a control, so that a mistake in one is found before a rollout.
+//! Tests PromQL queries against the control, to catch mistakes before a rollout starts.
 
 use std::time::Duration;
 
@@ -18,8 +18,7 @@ use crate::operations::Operations;
 use crate::operations::principal::Principal;
 use crate::wall_clock;
 
-/// The time limit of a query. It is short, because a client tries another replica after 2.5
-/// seconds.
+/// Query timeout. Kept short because clients fail over to another replica after 2.5 seconds.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Operations {
@@ -51,10 +50,11 @@ impl Operations {
         })
     }
 
-    /// Runs the queries of a rollout that is about to start. Returns warnings.
+    /// Tests the queries for a rollout that is about to start, and returns any warnings.
     ///
     /// # Errors
-    /// A query has failed, or the start would be refused anyway.
+    ///
+    /// Fails if a query fails or the rollout would be rejected anyway.
     pub(super) async fn try_queries(
         &self,
         client: &Principal,
@@ -64,8 +64,8 @@ impl Operations {
             return Ok(Vec::new());
         }
 
-        // A dry run finds the controls. If the request only joins a running rollout, no query is
-        // tried, because a deploy job must be able to join its rollout while Prometheus is down.
+        // Do a dry run to find the controls. Skip the queries when joining a running rollout, so
+        // that a deploy job can rejoin while Prometheus is down.
         let dry_run = self
             .execute_as(client, Command::StartRollout(start.clone()), true)
             .await?;
@@ -109,7 +109,7 @@ impl Operations {
         group: &GroupName,
     ) -> InspectedQuery {
         const ADVICE: &str =
-            "A rollout cannot pass with that. Check the names of its metrics and labels";
+            "A rollout cannot pass with this result; check the metric and label names";
 
         let promql = query.render(service.as_str(), group.as_str());
         let response = timeout(TIMEOUT, self.prometheus.query(&promql, wall_clock::now())).await;
@@ -117,25 +117,25 @@ impl Operations {
         let (result, found) = match response {
             Ok(Ok(Some(0.0))) if query.must_not_fall() => (
                 QueryResult::Empty,
-                format!("is 0, so it cannot fall. {ADVICE}"),
+                format!("returned 0, so a drop can't be detected. {ADVICE}"),
             ),
-            Ok(Ok(Some(value))) => (QueryResult::Usable, format!("is {value}")),
-            Ok(Ok(None)) => (QueryResult::Empty, format!("returns no value. {ADVICE}")),
+            Ok(Ok(Some(value))) => (QueryResult::Usable, format!("returned {value}")),
+            Ok(Ok(None)) => (QueryResult::Empty, format!("returned no data. {ADVICE}")),
             Ok(Err(error)) => (
                 QueryResult::Failed,
-                format!("has failed: {error}. Check Prometheus, and the file of --queries"),
+                format!("failed: {error}. Check Prometheus and the --queries file"),
             ),
-            // A rollout gives a query more time, so a timeout is no reason for a refusal.
+            // Rollouts use a longer timeout, so timing out here is only a warning.
             Err(_) => (
                 QueryResult::TimedOut,
-                format!("was not checked, because Prometheus has not answered within {TIMEOUT:?}"),
+                format!("was not checked because Prometheus did not respond within {TIMEOUT:?}"),
             ),
         };
 
         InspectedQuery {
             name: name.clone(),
             result: result.into(),
-            message: format!("the query `{name}` for {service} {group} {found}"),
+            message: format!("query `{name}` for {service} {group} {found}"),
         }
     }
 }

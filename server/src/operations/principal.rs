@@ -1,4 +1,4 @@
-//! The client of a change, and the check that a deployer or a source changes only its own services.
+//! Identifies who requested a change, and restricts deployers and sources to their own services.
 
 use std::sync::Arc;
 
@@ -16,16 +16,17 @@ use crate::auth::client_connection::ClientConnection;
 use crate::errors::from_rejection;
 use crate::operations::Operations;
 
-/// The client that requests a change.
+/// The client requesting a change.
 #[derive(Debug)]
 pub(crate) struct Principal {
     identity: Identity,
-    /// Set if the client is a deployer, or a source that may deploy.
+    /// Set if the client is limited to certain services, either as a deployer or as a source with
+    /// deploy permission.
     deployer: Option<Arc<ClientConnection>>,
 }
 
 impl Principal {
-    /// The replica itself.
+    /// Returns the principal for changes that the registry makes itself.
     pub(crate) fn registry() -> Principal {
         Principal {
             identity: Identity::registry(),
@@ -33,7 +34,7 @@ impl Principal {
         }
     }
 
-    /// The client that sent a request.
+    /// Returns the principal that sent a request.
     pub(crate) fn from_extensions(extensions: &http::Extensions) -> Result<Principal, Status> {
         let client = ClientConnection::from_extensions(extensions)?;
         let is_limited = client.deployed_services().is_some() || client.deployer_source.is_some();
@@ -43,7 +44,7 @@ impl Principal {
         })
     }
 
-    /// Refuses a deployer of other services.
+    /// Checks that the principal has permission to deploy `service`.
     pub(super) fn require_deployer_of(
         &self,
         registry: &Registry,
@@ -55,14 +56,14 @@ impl Principal {
         }
     }
 
-    /// The identity that the client's certificate has proved. The history records it.
+    /// Returns the client's authenticated identity, which is recorded in the history.
     pub(super) fn identity(&self) -> Identity {
         self.identity.clone()
     }
 }
 
 impl Operations {
-    /// As [`Operations::execute`], for the commands that deployers may send too.
+    /// Like [`Operations::execute`], but first checks that `client` may make the change.
     pub(super) async fn execute_as(
         &self,
         client: &Principal,
@@ -70,17 +71,18 @@ impl Operations {
         dry_run: bool,
     ) -> Result<Outcome, Status> {
         if let Some(deployer) = &client.deployer {
-            // The check reads the rollouts of this replica. Without the barrier, a follower may not
-            // know a rollout that has just started, and would miss its other services.
+            // Authorization reads local state. Without a barrier, a follower could miss a rollout
+            // that just started and fail to check its other services.
             self.cluster.raft.operator_read_barrier().await?;
             authorize(deployer, &self.cluster.raft.registry(), &mut command)
-                .inspect_err(|status| debug!(reason = status.message(), "deployer refused"))?;
+                .inspect_err(|status| debug!(reason = status.message(), "deployer permission denied"))?;
         }
         self.execute(command, dry_run).await
     }
 }
 
-/// Checks the services that a command names, and those that it reaches through a rollout.
+/// Checks that the deployer owns every service that `command` affects, directly or through a shared
+/// rollout.
 fn authorize(
     deployer: &ClientConnection,
     registry: &Registry,
@@ -97,12 +99,12 @@ fn authorize(
     let require_service = |service: &ServiceName| require_owner(deployer, registry, service, "");
     let require_with_rollout = |service: &ServiceName, rollout: Option<&Arc<Rollout>>| {
         require_service(service)?;
-        let context = format!(", which is in one rollout with {service}");
+        let context = format!(", which shares a rollout with {service}");
         let mut canaries = rollout.into_iter().flat_map(|rollout| &rollout.canaries);
         canaries.try_for_each(|canary| require_owner(deployer, registry, &canary.service, &context))
     };
-    // A change of weights ends a live rollout for all its services, and may roll them back. So the
-    // client must own all of them.
+    // Changing weights ends a live rollout for all of its services and may roll them back, so the
+    // client must own them all.
     let require_for_weights =
         |service: &ServiceName| require_with_rollout(service, registry.rollouts().live(service));
 
@@ -123,13 +125,13 @@ fn authorize(
             .iter()
             .try_for_each(|canary| require_for_weights(&canary.service)),
         Command::UpdateRollout(request) => {
-            // The newest rollout is checked even if it has ended, because an abort also takes back
-            // such a rollout.
+            // Check the latest rollout even if it has finished, because an abort can still roll it
+            // back.
             let newest = registry.rollouts().for_service(&request.service).next();
             require_with_rollout(&request.service, newest)?;
 
-            // The release is checked first, because the id that `pin_rollout` adds would count as
-            // the name of a release.
+            // Check the release before pinning. The ID that `pin_rollout` adds would make it look
+            // as if the client had specified one.
             if let Some(newest) = newest {
                 registry
                     .check_release(newest, request)
@@ -143,13 +145,13 @@ fn authorize(
         }
         Command::AdjustInstance(request) => require_service(&request.service),
         _ => Err(Status::permission_denied(format!(
-            "{} cannot make this change: it needs operator/NAME",
+            "{} cannot make this change: it requires operator/NAME",
             deployer.name()
         ))),
     }
 }
 
-/// Denies a teardown that could end the service, which deletes its history just as `forget` does.
+/// Denies a teardown that could delete the service and its history, as `forget` does.
 fn require_service_survives(
     deployer: &ClientConnection,
     registry: &Registry,
@@ -165,7 +167,7 @@ fn require_service_survives(
         .ok_or_else(|| from_rejection(Missing::Service(name.clone()).into()))?;
     if service.weight(&request.group) > 0 {
         let message = format!(
-            "{} may not tear down {} while it has weight: ending {name} requires operator/NAME",
+            "{} may not tear down {} while it has weight: deleting {name} requires operator/NAME",
             deployer.name(),
             request.group
         );
@@ -200,7 +202,8 @@ fn is_allowed_for_sources(command: &Command) -> bool {
     }
 }
 
-/// Refuses a client that may not change this service. `context` continues the message of the refusal.
+/// Checks that `client` may change the service. `context` follows the service name in the error
+/// message.
 fn require_owner(
     client: &ClientConnection,
     registry: &Registry,
@@ -219,17 +222,17 @@ fn require_owner(
             .filter(|instance| !instance.group().is_remote())
     };
     let problem = if source.is_link() {
-        "a link only imports instances"
+        "links can only import instances"
     } else if registry
         .allowed_in(name)
         .iter()
         .any(|from| from.source != *source && !from.source.is_link())
     {
-        "it allows another source"
+        "the service allows another source"
     } else if instances().any(|instance| instance.origin().is_none()) {
-        "it has instances with a lease"
+        "the service has self-registered instances"
     } else if instances().next().is_none() {
-        "it has no instances"
+        "the service has no instances"
     } else {
         return Ok(());
     };
@@ -238,7 +241,8 @@ fn require_owner(
     Err(client.deny("Change", Some(name.as_str()), message))
 }
 
-/// Keeps a request from steering a rollout that starts after the check.
+/// Pins `request` to the rollout that was authorized, so that it can't affect one that starts
+/// later.
 fn pin_rollout(request: &mut UpdateRollout, checked: Option<&Rollout>) -> Result<(), Status> {
     let rejection = match checked.map(|rollout| rollout.id) {
         Some(id) if request.expected_id.is_none_or(|expected| expected <= id) => {

@@ -1,4 +1,4 @@
-//! Sends the instant queries of rollouts to Prometheus's HTTP API, within limits on time and size.
+//! A Prometheus client for rollouts' instant queries, with time and size limits.
 
 use std::time::Duration;
 
@@ -15,37 +15,37 @@ use trimtab_rollout::QueryTarget;
 
 use crate::net::http_client::{SendError, error_chain, send};
 
-/// The time limit of both queries of a window, with the wait for their turn.
+/// Combined timeout for the canary and control queries, including time spent queued.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An answer with one value has some hundred bytes.
+/// Response size limit. A single-value response is only a few hundred bytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// The most characters of an error of Prometheus that get into a verdict.
+/// Maximum number of characters of a Prometheus error to include in a verdict.
 const ERROR_LENGTH_MAX: usize = 200;
 
-/// The most requests at once. Each takes one of the files that the replica keeps for itself.
+/// Maximum number of concurrent requests. Each uses one of the replica's reserved file descriptors.
 const REQUESTS_MAX: usize = 4;
 
 /// Why a query failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum QueryError {
-    #[error("Prometheus has not answered within {TIMEOUT:?}")]
+    #[error("Prometheus did not respond within {TIMEOUT:?}")]
     Timeout,
     #[error("{}", error_chain(.0))]
     Request(#[from] http::Error),
     #[error("{}", error_chain(.0))]
     Send(#[from] SendError),
-    #[error("its answer cannot be read, or has over {RESPONSE_BYTES_MAX} bytes: {0}")]
+    #[error("failed to read response (limit {RESPONSE_BYTES_MAX} bytes): {0}")]
     Body(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// Prometheus's own message, sanitized and truncated.
     #[error("{0}")]
     Rejected(String),
-    #[error("it must return one value. Put sum() around it")]
+    #[error("expected a single value; wrap the query in sum()")]
     MultipleValues,
-    #[error("the answer with the status {status} is not one of Prometheus's API")]
+    #[error("not a Prometheus API response (status {status})")]
     UnexpectedResponse { status: StatusCode },
-    #[error("its value must be a number of at least 0")]
+    #[error("expected a non-negative number")]
     InvalidValue,
 }
 
@@ -61,7 +61,8 @@ impl Prometheus {
         Self { url, requests }
     }
 
-    /// The values of the canary and its control. `None`: the query has returned nothing, or NaN.
+    /// Returns the `[canary, control]` values. A value is `None` if the result was empty or not
+    /// finite.
     pub(super) async fn query_groups(
         &self,
         target: &QueryTarget,
@@ -80,7 +81,7 @@ impl Prometheus {
             .unwrap_or(Err(QueryError::Timeout))
     }
 
-    /// The value of one query at a time. The caller sets the time limit.
+    /// Evaluates `promql` at time `at`. The caller is responsible for applying a timeout.
     pub(super) async fn query(
         &self,
         promql: &str,
@@ -109,7 +110,7 @@ impl Prometheus {
     }
 }
 
-/// Reads the single value of an answer of Prometheus.
+/// Extracts the single value from a Prometheus response.
 fn parse_value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, QueryError> {
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
     if let Some(error) = response["error"].as_str() {
@@ -132,7 +133,7 @@ fn parse_value(status: StatusCode, body: &[u8]) -> Result<Option<f64>, QueryErro
     };
 
     match pair[1].as_str().and_then(|text| text.parse::<f64>().ok()) {
-        // A window without calls gives 0 / 0, or rarely another number divided by 0.
+        // A window with no traffic divides by zero, which yields NaN or occasionally infinity.
         Some(value) if !value.is_finite() => Ok(None),
         Some(value @ 0.0..) => Ok(Some(value)),
         _ => Err(QueryError::InvalidValue),
@@ -144,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_one_finite_number_is_a_value() {
+    fn accepts_only_a_single_finite_number() {
         let read = |kind: &str, result: &str| {
             let body = format!(r#"{{"data":{{"resultType":"{kind}","result":{result}}}}}"#);
             parse_value(StatusCode::OK, body.as_bytes()).map_err(drop)

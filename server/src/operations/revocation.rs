@@ -1,4 +1,4 @@
-//! Revoked identities: checks before they are changed, and their list for operators and clients.
+//! Revokes, restores and lists revoked identities.
 
 use std::time::Duration;
 
@@ -21,14 +21,14 @@ use crate::monitor::clients;
 use crate::operations::Operations;
 use crate::wall_clock;
 
-/// Maximum number of removed instances that an answer names.
+/// Maximum number of removed instances listed in a response.
 const INSTANCES_MAX: usize = 100;
 
-/// A revocation does not wait longer for the other replicas to count connections.
+/// Timeout for counting affected connections on other replicas.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Operations {
-    /// Revokes an identity, or accepts it again.
+    /// Revokes or restores an identity.
     pub(crate) async fn revoke(
         &self,
         client: Identity,
@@ -49,8 +49,8 @@ impl Operations {
             },
             reason: Reason::parse(&request.reason).map_err(from_invalid)?,
             at: wall_clock::now(),
-            // The revocation of an operator or a replica is always forced. Such a client could
-            // otherwise escape it by registering instances of any service.
+            // Always force the revocation of an operator or replica, which could otherwise block it
+            // by registering instances of any service.
             force: request.force
                 || identities
                     .iter()
@@ -89,7 +89,7 @@ impl Operations {
         }
     }
 
-    /// The revoked identities.
+    /// Lists the revoked identities.
     pub(crate) async fn list_revoked(&self) -> Result<ListRevokedResponse, Status> {
         self.cluster.raft.operator_read_barrier().await?;
         let registry = self.cluster.raft.registry();
@@ -107,8 +107,8 @@ impl Operations {
     }
 }
 
-/// Reads an identity. Several DNS names are several identities, because a certificate with one of
-/// them is enough.
+/// Parses an identity. A list of DNS names yields one identity per name, because any one of them is
+/// enough to authenticate.
 fn identities(text: &str) -> Result<Vec<Identity>, Status> {
     let identity = Identity::parse(text).map_err(from_invalid)?;
     let names = match text.strip_prefix("dns:") {
@@ -127,8 +127,8 @@ fn identities(text: &str) -> Result<Vec<Identity>, Status> {
         .collect()
 }
 
-/// Counts the connections of these identities to all replicas. If another replica hangs, only the
-/// connections to this one count.
+/// Counts the connections from `identities` across all replicas, falling back to the local count on
+/// timeout.
 async fn count_connections(operations: &Operations, identities: &[Identity]) -> u32 {
     let clients = match timeout(COUNT_TIMEOUT, clients::list_all(&operations.monitor, false)).await
     {
@@ -148,9 +148,11 @@ async fn count_connections(operations: &Operations, identities: &[Identity]) -> 
         .sum()
 }
 
-/// Keeps the identities that have a role here, because only those make a replica accept a
-/// certificate. Fails if none has a role. Otherwise the revocation of a misspelled identity would
-/// seem to succeed.
+/// Filters `identities` to those that have a role, since no others can authenticate.
+///
+/// # Errors
+///
+/// Fails if none has a role, so that revoking a misspelled identity doesn't appear to succeed.
 fn with_role(operations: &Operations, identities: Vec<Identity>) -> Result<Vec<Identity>, Status> {
     let Some(tls) = operations.net.tls.as_deref() else {
         return Ok(identities);
@@ -162,7 +164,8 @@ fn with_role(operations: &Operations, identities: Vec<Identity>) -> Result<Vec<I
         && let Some(identity) = others.first()
     {
         return Err(Status::failed_precondition(format!(
-            "no replica accepts a certificate of {identity} anyway. `trimtab auth clients` shows the identities of connected clients"
+            "{identity} has no role, so there is nothing to revoke. To list connected \
+             identities: trimtab auth clients"
         )));
     }
     Ok(accepted)
@@ -180,7 +183,7 @@ fn is_operator(operations: &Operations, identity: &Identity) -> bool {
     matches!(role, Some(Role::Operator(_) | Role::Replica(_)))
 }
 
-/// Refuses to revoke members: without connections they could not take part in Raft.
+/// Rejects revoking a cluster member, which would cut it off from Raft.
 fn ensure_not_member(operations: &Operations, identity: &Identity) -> Result<(), Status> {
     let Some(tls) = operations.net.tls.as_deref() else {
         return Ok(());
@@ -195,12 +198,14 @@ fn ensure_not_member(operations: &Operations, identity: &Identity) -> Result<(),
 
     let reason = match tls.roles.role(&identity.as_str().into()) {
             Some(Role::Replica(Some(id))) if members.get(ReplicaId(id)).is_some() => format!(
-                "{identity} belongs to replica {id}, which is a member. First remove it: trimtab cluster remove {id}"
+                "{identity} belongs to replica {id}, which is still a member. Remove it first: \
+                 trimtab cluster remove {id}"
             ),
             Some(Role::Replica(_)) if own_role == Some(Role::Replica(None)) => {
-                "all replicas have the same identity. To refuse a certificate, give them another CA: docs/guides/certificates.md".to_owned()
+                "cannot revoke an identity that all replicas share. Rotate the CA instead: see \
+                 docs/guides/certificates.md".to_owned()
             }
-            _ if is_own => format!("{identity} is also in the certificate of this replica"),
+            _ if is_own => format!("cannot revoke {identity} because this replica's own certificate uses it"),
             _ => return Ok(()),
 };
     Err(Status::failed_precondition(reason))

@@ -1,4 +1,4 @@
-//! Refuses the teardown of a release that an operator may soon need for a rollback.
+//! Rejects tearing down a release that may soon be needed for a rollback.
 
 use tonic::Status;
 use trimtab_proto::v1::{Alarm, AlarmKind, DescribeRequest};
@@ -9,7 +9,7 @@ use crate::errors::overridable_rejection;
 use crate::operations::Operations;
 
 impl Operations {
-    /// Refuses while a release that has replaced the group has an alarm about its calls, or hasn't
+    /// Rejects the teardown if the group's successor has an error rate or latency alarm, or hasn't
     /// passed its latest bake.
     pub(super) async fn check_rollback_target(&self, teardown: &Teardown) -> Result<(), Status> {
         let Teardown { service, group, .. } = teardown;
@@ -29,7 +29,7 @@ impl Operations {
             .service(service)
             .and_then(|service| registry.unpassed_bake(service, successor));
         let problem = match unpassed {
-            Some(bake) => format!("its latest bake didn't pass ({})", bake.state),
+            Some(bake) => format!("the latest bake of {successor} didn't pass ({})", bake.state),
             None => match self.find_alarm(service, successor).await? {
                 Some(alarm) => format!("service {service} has an alarm: {}", alarm.message),
                 None => return Ok(()),
@@ -37,8 +37,8 @@ impl Operations {
         };
 
         let message = format!(
-            "a rollback of {successor} would return to {group}, and {problem}. To take {successor} \
-             back: trimtab rollback {service} {successor}"
+            "{group} may be needed for a rollback because {problem}. To roll back now: trimtab \
+             rollback {service} {successor}"
         );
         Err(overridable_rejection("ignore_alarms", message))
     }

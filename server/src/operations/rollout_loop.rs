@@ -1,5 +1,7 @@
-//! Runs the rollout controller while this replica leads: polls all replicas, scrapes instances,
-//! sends queries, and proposes the moves. The decisions are in the crate `trimtab-rollout`.
+//! Drives the rollout controller while this replica is the leader.
+//!
+//! The `trimtab-rollout` crate makes the decisions, and this loop performs its I/O: polling
+//! replicas for load, scraping instances, querying Prometheus and proposing the resulting moves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +29,8 @@ use crate::operations::principal::Principal;
 use crate::tasks::{propagate_panic, ticks};
 use crate::wall_clock;
 
-/// How long a replica has to answer a poll. Shorter than a tick, so that intervals keep their
-/// length.
+/// Per-replica poll timeout. Shorter than a tick, so that a slow replica can't stretch the analysis
+/// intervals.
 const POLL_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The scrapes in progress.
@@ -36,13 +38,13 @@ type Scrapes = JoinSet<FinishedScrape>;
 
 struct FinishedScrape {
     target: ScrapeTarget,
-    /// When the scrape ended, as the time since the start of this replica.
+    /// When the scrape completed, relative to replica startup.
     at: Duration,
     result: Result<Scrape, ScrapeError>,
 }
 
-/// Removes the analysis when the term ends, and also after a panic, which may have left it half
-/// updated. The next one begins at the last checkpoints, as that of a new leader does.
+/// Discards the controller when the term ends or the loop panics, which could leave it half
+/// updated. The next controller resumes from the stored checkpoints.
 struct AnalysisGuard(Arc<Mutex<Option<Controller>>>);
 
 impl Drop for AnalysisGuard {
@@ -51,7 +53,7 @@ impl Drop for AnalysisGuard {
     }
 }
 
-/// Runs for one term of this replica as the leader.
+/// Runs rollouts for the duration of one leader term.
 pub(crate) async fn run(operations: Arc<Operations>, term: u64) {
     *operations.monitor.analysis.lock() = Some(Controller::new(term));
     let _end = AnalysisGuard(Arc::clone(&operations.monitor.analysis));
@@ -75,7 +77,7 @@ pub(crate) async fn run(operations: Arc<Operations>, term: u64) {
     }
 }
 
-/// Sends a query to Prometheus, and gives the answer to the controller.
+/// Spawns a Prometheus query that reports its result to the controller.
 fn spawn_query(operations: &Operations, target: QueryTarget, tasks: &mut JoinSet<()>) {
     let prometheus = Arc::clone(&operations.prometheus);
     let controller = Arc::clone(&operations.monitor.analysis);
@@ -88,7 +90,7 @@ fn spawn_query(operations: &Operations, target: QueryTarget, tasks: &mut JoinSet
     });
 }
 
-/// Carries out a decision of the controller.
+/// Spawns a task to carry out a controller decision.
 fn spawn_decision(operations: Arc<Operations>, decision: Decision, tasks: &mut JoinSet<()>) {
     match decision {
         Decision::Move(command) => {
@@ -105,7 +107,7 @@ fn spawn_decision(operations: Arc<Operations>, decision: Decision, tasks: &mut J
         }
         Decision::TearDown { id, service, group } => {
             let _entered = debug_span!("rollout", id = id.0, %service, %group).entered();
-            debug!(rollout = id.0, %service, %group, "teardown of a control is due");
+            debug!(rollout = id.0, %service, %group, "control teardown is due");
 
             let request = TeardownRequest {
                 service: service.to_string(),
@@ -117,8 +119,7 @@ fn spawn_decision(operations: Arc<Operations>, decision: Decision, tasks: &mut J
     }
 }
 
-/// Polls the replicas, lets the controller judge the intervals that are due, and starts the next
-/// scrapes.
+/// Polls the replicas, analyzes any intervals that are due and starts the next round of scrapes.
 async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<Decision> {
     let registry = operations.cluster.raft.registry();
     let services = match operations.monitor.analysis.lock().as_mut() {
@@ -146,8 +147,8 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
     let degraded = operations.monitor.degraded_services();
     let analyze = move || {
         let mut controller = controller.lock();
-        // A blocking task cannot be cancelled, so it may run when the next term has begun. It must
-        // not give its old poll to the controller of that term.
+        // Blocking tasks can't be canceled, so this one may outlive its term. Don't feed a stale
+        // poll to the next term's controller.
         let controller = controller
             .as_mut()
             .filter(|controller| controller.term() == term)?;
@@ -165,7 +166,7 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
         Some((targets, decisions))
     };
     let Some(Some((targets, decisions))) = propagate_panic(spawn_blocking(analyze).await) else {
-        // The task has not run, or the term has ended.
+        // Either the task never ran or the term has ended.
         return Vec::new();
     };
 
@@ -174,7 +175,7 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
 }
 
 fn start_scrapes(operations: &Operations, mut targets: Vec<ScrapeTarget>, scrapes: &mut Scrapes) {
-    // The order is random, so that skipped scrapes are not always those of the same instances.
+    // Shuffle the targets, so that overload doesn't always skip the same instances.
     targets.shuffle(&mut rand::rng());
     for mut target in targets {
         let scraper = Arc::clone(&operations.scraper);
@@ -196,8 +197,10 @@ fn due_queries(operations: &Operations) -> Vec<QueryTarget> {
     }
 }
 
-/// The services whose polling callers have not confirmed a recent change. An older change is not
-/// waited for, because a caller that is later than that raises an alarm.
+/// Returns the services whose polling callers haven't acked a recent change.
+///
+/// Changes older than the polling window are ignored, because a caller that far behind raises an
+/// alarm instead.
 async fn services_with_lagging_pollers(
     operations: &Operations,
     registry: &Registry,
@@ -217,7 +220,7 @@ async fn services_with_lagging_pollers(
         return Vec::new();
     }
 
-    // If the replicas do not answer in time, all recently changed services count as behind.
+    // On timeout, assume that every recently changed service has lagging callers.
     if let Ok(acks) = timeout(
         POLL_TIMEOUT,
         operations.callers.ack_collector.count(&recent, revisions),
@@ -251,28 +254,29 @@ async fn propose(operations: Arc<Operations>, command: MoveRollout) {
     match result {
         Ok(_) if to == Move::Stay => {}
         Ok(_) => info!(rollout, ?to, reason, "rollout moved"),
-        Err(error) => debug!(rollout, ?to, %error, "rollout not moved yet"),
+        Err(error) => debug!(rollout, ?to, %error, "failed to commit rollout move"),
     }
 }
 
 async fn tear_down(operations: Arc<Operations>, id: Revision, mut request: TeardownRequest) {
     request.options = Some(ChangeOptions {
         actor: format!("rollout {id}"),
-        reason: "the time of --teardown-after is over".to_owned(),
+        reason: "--teardown-after elapsed".to_owned(),
         ..ChangeOptions::default()
     });
 
     let Err(rejection) = tear_down_if_healthy(&operations, request).await else {
         return;
     };
-    debug!(reason = rejection.message(), "control not torn down yet");
+    debug!(reason = rejection.message(), "control teardown deferred");
     if let Some(controller) = operations.monitor.analysis.lock().as_mut() {
         controller.record_teardown_rejection(id, rejection.message());
     }
 }
 
-/// Tears a control down, unless the service has an alarm above a warning. No operator watches this
-/// teardown, so the control is kept as the way back while the service has a problem.
+/// Tears down a control, unless the service has an alarm more severe than a warning.
+///
+/// The teardown is unattended, so the control is kept as a rollback target while anything is wrong.
 async fn tear_down_if_healthy(
     operations: &Operations,
     request: TeardownRequest,

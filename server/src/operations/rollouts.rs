@@ -1,4 +1,4 @@
-//! Starts and steers rollouts.
+//! Starts, pauses, resumes, promotes and aborts rollouts.
 
 use tonic::Status;
 use tracing::debug;
@@ -18,10 +18,10 @@ use crate::operations::error_rate_guard;
 use crate::operations::principal::Principal;
 use crate::wall_clock;
 
-/// The outcome of a command about a rollout, prepared for a response.
+/// The outcome of a rollout command, converted for the response.
 struct RolloutOutcome {
     rollout: v1::Rollout,
-    /// Whether the request has joined a rollout that was already running.
+    /// Whether the request joined a rollout that was already running.
     joined: bool,
     routed: RouteUpdate,
 }
@@ -46,9 +46,9 @@ impl Operations {
             .iter()
             .find_map(|canary| self.instances.imported.lock().warning(&canary.service));
         if let Some(reason) = unmoved {
-            debug!(%reason, "rollout refused");
+            debug!(%reason, "rollout rejected");
             return Err(Status::failed_precondition(format!(
-                "{reason}, and a rollout cannot judge them. Move or stop them first"
+                "{reason}. A rollout cannot analyze those instances, so migrate or stop them first"
             )));
         }
         let query_warnings = self.try_queries(&client, &command).await?;
@@ -102,7 +102,7 @@ impl Operations {
         let dry_run = is_dry_run(request.options.as_ref());
         let command = convert::update_rollout(request, client.identity(), wall_clock::now())
             .map_err(from_invalid)?;
-        debug!(service = %command.service, action = ?command.action, dry_run, "steering requested");
+        debug!(service = %command.service, action = ?command.action, dry_run, "rollout update requested");
 
         let before = self.cluster.raft.registry();
         let outcome = self
@@ -140,8 +140,8 @@ impl Operations {
             .await;
         let mut description = description.into_iter().next().unwrap_or_default();
 
-        // After a dry run, the registry does not have the new weights, so they are taken from the
-        // outcome. The changes of a dry run have the revision 0.
+        // A dry run (revision 0) doesn't update the registry, so take the new weights from the
+        // outcome.
         for change in routed
             .changes
             .iter()

@@ -1,6 +1,7 @@
-//! Scrapes the metrics of instances, within limits on connections and bytes.
+//! Scrapes instance metrics, with limits on connections and bandwidth.
 //!
-//! There are three pools, so that endpoints that hang or are large delay only each other.
+//! Normal, expensive and on-demand scrapes use separate pools, so that slow or large endpoints only
+//! delay each other.
 
 mod request;
 
@@ -23,17 +24,17 @@ use trimtab_tls::Credentials;
 pub(crate) use self::request::Endpoint;
 use self::request::{Connector, request_error};
 
-/// The time limit of a scrape. Before that, a scrape can wait equally long for its turn.
+/// Scrape timeout. A scrape may also spend up to this long queued before it starts.
 pub(crate) const SCRAPE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A slower or larger scrape moves its instance to the pool of costly ones.
+/// An instance moves to the `costly` pool when a scrape exceeds this duration or `LARGE_BYTES`.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
 const LARGE_BYTES: usize = 1 << 20;
 
-/// The most large scrapes that one pool reads at once. Further large scrapes are skipped.
+/// Maximum number of concurrent large scrapes per pool. Any more are skipped.
 const LARGE_MAX: usize = 2;
 
-/// The rate and the burst of each pool's token bucket.
+/// Refill rate of each pool's token bucket.
 const BYTES_PER_SECOND: f64 = (16 << 20) as f64;
 const BURST: Duration = Duration::from_secs(1);
 
@@ -41,9 +42,9 @@ const BURST: Duration = Duration::from_secs(1);
 pub struct Scraper {
     connector: Connector,
     normal: Pool,
-    /// The pool for the instances whose last scrape was slow or large.
+    /// The pool for instances whose previous scrape was slow or large.
     costly: Pool,
-    /// The pool for the requests of operators.
+    /// The pool for metric inspections and teardown checks.
     on_demand: Pool,
 }
 
@@ -51,16 +52,18 @@ pub struct Scraper {
 struct Pool {
     connections: Semaphore,
     large: Semaphore,
-    /// The time at which the bytes so far would have been read at [`BYTES_PER_SECOND`].
+    /// When the token bucket will be full again, refilling at [`BYTES_PER_SECOND`].
     due: Mutex<Instant>,
 }
 
 impl Scraper {
-    /// `allows_loopback`: only processes on this machine can register instances. Otherwise a remote
-    /// client could make the replica send requests to ports that only this machine reaches.
+    /// Creates a scraper.
+    ///
+    /// Only set `allows_loopback` if registration is restricted to local processes. A remote client
+    /// could otherwise make the replica send requests to its own loopback ports.
     pub(crate) fn new(credentials: Option<Credentials>, allows_loopback: bool) -> Arc<Scraper> {
-        // The pools are small, because each connection takes one of the file descriptors that the
-        // replica keeps for itself.
+        // Keep the pools small, because each connection uses one of the replica's reserved file
+        // descriptors.
         Arc::new(Scraper {
             connector: Connector::new(credentials, allows_loopback),
             normal: Pool::new(48),
@@ -69,7 +72,7 @@ impl Scraper {
         })
     }
 
-    /// Scrapes for a rollout, and updates `is_expensive` of the target.
+    /// Scrapes an instance for a rollout and updates `target.is_expensive`.
     pub(crate) async fn scrape_for_rollout(
         &self,
         target: &mut ScrapeTarget,
@@ -93,7 +96,8 @@ impl Scraper {
         result.unwrap_or(Err(ScrapeError::Timeout))
     }
 
-    /// Scrapes for an operator, `max_wait` this time.
+    /// Scrapes an instance using the on-demand pool. `max_wait` applies separately to queueing and
+    /// to the scrape itself.
     pub(crate) async fn scrape_on_demand(
         &self,
         instance: &Instance,
@@ -148,7 +152,7 @@ impl Pool {
         }
     }
 
-    /// Waits for a free connection, and until the token bucket allows more bytes.
+    /// Waits up to `max_wait` for a connection slot and available bandwidth.
     async fn acquire(&self, max_wait: Duration) -> Result<SemaphorePermit<'_>, ScrapeError> {
         let acquire = async {
             let permit = self.connections.acquire().await.ok();

@@ -1,4 +1,4 @@
-//! Allows a source to fill a service, and removes the instances of a source.
+//! Manages which sources may register instances, and removes their instances.
 
 use tonic::Status;
 use trimtab_proto::v1::{AllowSourceRequest, RemoveSourceRequest, SourceChange};
@@ -13,7 +13,7 @@ use crate::operations::changes::is_dry_run;
 use crate::wall_clock;
 
 impl Operations {
-    /// Allows or denies a namespace in a service.
+    /// Grants or revokes a source namespace's permission to register instances of a service.
     pub(crate) async fn allow_source(
         &self,
         client: Identity,
@@ -26,7 +26,7 @@ impl Operations {
             .await
     }
 
-    /// Removes the instances of a source.
+    /// Removes a source's instances.
     pub(crate) async fn remove_source(
         &self,
         client: Identity,

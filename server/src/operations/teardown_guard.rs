@@ -1,4 +1,4 @@
-//! Checks that no caller uses a group before its teardown (pure).
+//! Checks that a group is unused before it is torn down (pure).
 
 use std::time::Duration;
 
@@ -13,11 +13,13 @@ use crate::callers::wait_after_loss::ReconnectCheck;
 /// Default for `TeardownRequest.idle_for`.
 pub(crate) const IDLE_FOR_DEFAULT: Duration = Duration::from_secs(30);
 
-/// A link confirms a change within 20 seconds, also if a caller in its region hangs. One that has
-/// not done so after this time is cut off, and must not stop a release in this region.
+/// How long to wait for a link's ack.
+///
+/// Links ack within 20 seconds even if a caller in their region hangs, so a slower one is assumed
+/// to be partitioned and must not block deploys in this region.
 const LINK_ACK_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// The most callers that a message names.
+/// Maximum number of callers listed in a message.
 const LISTED_MAX: usize = 5;
 
 #[derive(Debug)]
@@ -26,25 +28,26 @@ pub(crate) struct TeardownCheck<'a> {
     pub(crate) group: &'a GroupName,
     /// Revision of the route in which the group has no weight.
     pub(crate) route_revision: u64,
-    /// The time since that route was set.
+    /// Time since the route last changed.
     pub(crate) route_age: Duration,
-    /// Required time without calls to the group.
+    /// How long the group must have gone without traffic.
     pub(crate) idle_for: Duration,
-    /// How long instances may continue for calls in flight. Zero: no call may be in flight.
+    /// How long instances may keep serving in-flight requests. If zero, any in-flight request
+    /// blocks the teardown.
     pub(crate) end_streams_after: Duration,
 }
 
 /// Why a group may still be in use, with the message for the operator.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum InUse {
-    /// The reason can end without an action of the operator.
+    /// The condition may clear without operator action.
     Transient(String),
-    /// Callers use the group by its name.
+    /// Callers address the group directly by name.
     ByName(String),
 }
 
 impl TeardownCheck<'_> {
-    /// Returns warnings if the teardown is allowed.
+    /// Checks that the group is unused and returns any warnings.
     pub(crate) fn check(
         &self,
         callers: &ClusterAcks,
@@ -61,7 +64,8 @@ impl TeardownCheck<'_> {
 
         if let Some(laggard) = acks.laggards.first() {
             return Err(InUse::Transient(format!(
-                "{} of {} callers of service {service} have not confirmed its route of revision {}, and may still call group {group}. One is {} on replica {}, at revision {}. Wait for them",
+                "{} of {} callers of {service} haven't acked revision {} and may still use \
+                 {group}, including {} (replica {}, revision {}). Wait for them to catch up",
                 acks.laggards.len(),
                 acks.callers,
                 self.route_revision,
@@ -72,7 +76,7 @@ impl TeardownCheck<'_> {
         }
         if !acks.complete() {
             return Err(InUse::Transient(format!(
-                "callers of service {service} that are not connected now may still call group {group}: {}. Try again later",
+                "disconnected callers of {service} may still be using {group}: {}. Try again later",
                 acks.reasons_to_wait.join("; ")
             )));
         }
@@ -84,7 +88,8 @@ impl TeardownCheck<'_> {
             .collect();
         if let Some(caller) = by_name.first() {
             return Err(InUse::ByName(format!(
-                "group {group} is used by its name, {group}.{service}, by {}. One is {} on replica {}. Stop these callers",
+                "{group}.{service} is addressed directly by {}, including {} on replica {}. Stop \
+                 these callers first",
                 pluralize(by_name.len(), "caller"),
                 quoted(&caller.name),
                 caller.replica,
@@ -96,7 +101,8 @@ impl TeardownCheck<'_> {
             && self.end_streams_after.is_zero()
         {
             return Err(InUse::Transient(format!(
-                "group {group} of service {service} has {in_flight}. Wait until they end, or let the registry wait: trimtab teardown {service} {group} --end-streams-after 10m"
+                "{service} {group} has {in_flight}. Wait for them to complete, or drain them \
+                 automatically: trimtab teardown {service} {group} --end-streams-after 10m"
             )));
         }
 
@@ -106,7 +112,8 @@ impl TeardownCheck<'_> {
             .find(|id| !acks.presumed_dead.contains(id))
         {
             return Err(InUse::Transient(format!(
-                "replica {replica} did not say when group {group} of service {service} was last called. Try again"
+                "cannot confirm that {service} {group} is idle because replica {replica} did not \
+                 respond. Try again"
             )));
         }
         let load = load.for_service(service).groups.get(&Some(group.clone()));
@@ -114,7 +121,8 @@ impl TeardownCheck<'_> {
             && age < self.idle_for
         {
             return Err(InUse::Transient(format!(
-                "group {group} of service {service} was called {:.1} s ago, and must get no calls for {:.1} s. Wait for that, or use a shorter --idle-for",
+                "{service} {group} received a request {:.1} s ago and must be idle for {:.1} s. \
+                 Wait, or use a shorter --idle-for",
                 age.as_secs_f64(),
                 self.idle_for.as_secs_f64(),
             )));
@@ -122,7 +130,8 @@ impl TeardownCheck<'_> {
 
         let warning = in_flight.map(|in_flight| {
             format!(
-                "group {group} has {in_flight}. Its instances are told to stop when these calls have ended, after {} s at the latest, also if you interrupt this command",
+                "group {group} has {in_flight}. Its instances will be told to stop once idle, or \
+                 after {} s at the latest, even if you interrupt this command",
                 self.end_streams_after.as_secs()
             )
         });
@@ -131,8 +140,10 @@ impl TeardownCheck<'_> {
     }
 }
 
-/// A text such as `12 calls in flight from 2 callers: "web-1" (8), "web-2" (4)`; `None` without
-/// calls in flight. The callers with the most calls come first.
+/// Formats a summary such as `12 requests in flight from 2 callers: "web-1" (8), "web-2"
+/// (4)`, or returns `None` if there are no callers.
+///
+/// `callers` must be sorted with the busiest first.
 fn requests_in_flight(callers: &[(&str, u64)]) -> Option<String> {
     if callers.is_empty() {
         return None;
@@ -153,7 +164,7 @@ fn requests_in_flight(callers: &[(&str, u64)]) -> Option<String> {
 
     Some(format!(
         "{} in flight from {}: {}{more}",
-        pluralize(total, "call"),
+        pluralize(total, "request"),
         pluralize(callers.len(), "caller"),
         names.join(", "),
     ))
@@ -196,24 +207,24 @@ mod tests {
     }
 
     #[test]
-    fn calls_in_flight_refuse_teardown_and_name_the_busiest_callers() {
+    fn in_flight_requests_block_teardown_and_list_busiest_callers() {
         assert_eq!(check(0, &[]), Ok(Vec::new()));
-        let rejected = check(0, &[("web-1", 1)]).expect_err("a call in flight");
+        let rejected = check(0, &[("web-1", 1)]).expect_err("a request in flight");
         let warning =
-            "group v1 of service catalog has 1 call in flight from 1 caller: \"web-1\" (1). Wait";
+            "catalog v1 has 1 request in flight from 1 caller: \"web-1\" (1). Wait";
         assert!(rejected.starts_with(warning), "{rejected}");
 
         let callers = [("a", 1), ("b", 2), ("c", 9), ("d", 4), ("e", 5), ("f", 6)];
-        let rejected = check(0, &callers).expect_err("calls in flight");
-        let warning = r#"27 calls in flight from 6 callers: "c" (9), "f" (6), "e" (5), "d" (4), "b" (2) and 1 more."#;
+        let rejected = check(0, &callers).expect_err("requests in flight");
+        let warning = r#"27 requests in flight from 6 callers: "c" (9), "f" (6), "e" (5), "d" (4), "b" (2) and 1 more."#;
         assert!(rejected.contains(warning), "{rejected}");
     }
 
     #[test]
-    fn calls_in_flight_are_a_warning_with_end_streams_after() {
+    fn in_flight_requests_only_warn_with_end_streams_after() {
         let warning = check(600, &[("web-1", 3)]).expect("allowed");
         assert!(
-            warning[0].contains("3 calls in flight from 1 caller: \"web-1\" (3)"),
+            warning[0].contains("3 requests in flight from 1 caller: \"web-1\" (3)"),
             "{warning:?}"
         );
         assert!(

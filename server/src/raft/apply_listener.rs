@@ -1,22 +1,24 @@
-//! The callback for applied entries and changes of the role.
+//! Callbacks for applied entries and role changes.
 
 use trimtab_registry::event::Event;
 use trimtab_registry::state::Registry;
 
 use super::status::ConsensusStatus;
 
-/// Callback invoked after each batch of entries is applied.
+/// Observes changes to the state machine.
 ///
-/// It runs on the Raft thread, before the proposals of the batch are answered. So it must not
-/// block, and callers that got their result find its work done.
+/// Callbacks run on the Raft thread and must not block. They run before a batch's proposals
+/// complete, so their effects are visible by the time a proposer gets its result.
 pub trait ApplyListener {
-    /// Entries were applied. `events` are the changes of one round, in order. Not called for a
-    /// round without changes.
+    /// Called with each batch's events, in log order. Not called for batches that produce no
+    /// events.
     fn applied(&mut self, registry: &Registry, events: &[Event]);
 
-    /// The whole registry was replaced: at the start, or by a snapshot from the leader.
+    /// Called when the entire registry is replaced: on startup, after installing the leader's
+    /// snapshot, or after recovering from a disk failure.
     fn restored(&mut self, registry: &Registry);
 
-    /// Role, term or leader changed. Everything that was applied before has been reported.
+    /// Called when the role, term or leader changes, after all previously applied entries have been
+    /// reported.
     fn role_changed(&mut self, status: &ConsensusStatus);
 }

@@ -1,8 +1,8 @@
-//! Snapshot files for operators: saved from a running replica or a data directory, inspected, and
-//! restored to a new cluster.
+//! Backup and restore.
 //!
-//! Files are written atomically ([`atomic_file`]). They have a version and a checksum, which are
-//! checked before the contents are used.
+//! Operators save a snapshot file from a running replica or a data directory, and can then inspect
+//! it or restore it as a new cluster. Files are written atomically ([`atomic_file`]), and their
+//! version and checksum are verified before the contents are used.
 
 pub mod atomic_file;
 pub mod data_dir;

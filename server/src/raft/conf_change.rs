@@ -1,15 +1,17 @@
-//! Membership changes: requests, their form in the log, and the reasons to refuse them.
+//! Membership change requests, their log encoding and their errors.
 //!
-//! The members are part of the log and of snapshots: id, address and disk id of each, and the disk
-//! ids that were removed. A disk id is a random number that is generated with a data directory. It
-//! distinguishes a replica from an earlier one that lost its disk. Each message between replicas
-//! has the disk ids of sender and receiver; a wrong one is refused.
+//! The log and snapshots record each member's ID, address and disk ID, along with the disk IDs of
+//! removed members. A disk ID is a random number generated when a data directory is created, and
+//! distinguishes a replica from a predecessor that lost its disk. Raft messages carry the sender's
+//! and receiver's disk IDs and are rejected on a mismatch.
 //!
-//! Raft 0.7 counts votes by the members that a replica has *applied*. Three rules follow:
+//! raft 0.7 counts votes against the configuration that a replica has *applied*, which requires
+//! three rules:
 //!
-//! - The leader has the commit of a change on disk before any replica learns of it.
-//! - A change is over when an empty entry after it is committed. Only then may the next one begin.
-//! - A removed replica votes until a majority knows of its removal (`removal`).
+//! - The leader persists a change's commit index before announcing it to any replica.
+//! - A change is only complete once a subsequent empty entry commits, and the next change can't
+//!   start until then.
+//! - A removed replica keeps voting until a majority knows about its removal (see `removal`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,69 +31,72 @@ use super::entry::{EntryError, malformed};
 use super::membership::{MEMBERS_MAX, Member, Record, VOTERS_MAX, member_violation};
 use super::storage::error::readmit_steps;
 
-const WHAT: &str = "a change of members";
+const WHAT: &str = "a membership change";
 
-/// Maximum number of entries that a learner may lack when it gets a vote. It receives them within
-/// moments, so the new quorum does not wait for it.
+/// Maximum number of entries that a learner can lag by and still be promoted. It can close this gap
+/// almost immediately, so the new quorum doesn't stall.
 pub const PROMOTE_LAG_MAX: u64 = 1_000;
 
-/// Maximum number of steps in one change: every member is replaced.
+/// Maximum number of steps in one change, enough to replace every member.
 const STEPS_MAX: usize = 2 * MEMBERS_MAX;
 
-/// A change of members that an operator requests.
+/// A membership change requested by an operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Adds a replica without a vote (learner).
+    /// Adds a learner.
     Add {
         id: ReplicaId,
-        /// The address and disk id of the new replica.
+        /// The new replica's address and disk ID.
         member: Member,
     },
     Promote {
         id: ReplicaId,
-        /// A voter that is removed by the same change.
+        /// A voter to remove as part of the same change.
         replacing: Option<ReplicaId>,
     },
-    /// Removes a member. Its data directory can never become a member again.
+    /// Removes a member and permanently bars its data directory from rejoining.
     Remove {
         id: ReplicaId,
         /// Remove the member even if the others cannot form a quorum.
         force: bool,
     },
-    /// Removes a member only if it has this disk id. So a repeated request does not remove a
-    /// replica that has since been added with the same id.
+    /// Removes a member only if its disk ID matches, so that a retry can't remove a replica that
+    /// has since been readmitted.
     RemoveDisk { id: ReplicaId, disk_id: u64 },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeProposal {
-    /// The change is in the log. It is reported when it is complete.
+    /// The change was appended to the log. Completion is reported separately.
     Appended,
-    /// Nothing had to be changed.
+    /// The change was already in effect.
     Unchanged,
 }
 
-/// Why a change of members was refused. Nothing was done.
+/// The reason a membership change was rejected. The change had no effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     #[error("this replica is not the leader")]
     NotLeader,
-    #[error("too many changes are waiting for a quorum; try again shortly")]
+    #[error("too many changes are waiting for a quorum; retry shortly")]
     Full,
-    #[error("another change of the replicas is in progress; wait, then repeat the command")]
+    #[error("another membership change is in progress; retry when it completes")]
     InProgress,
     #[error(
-        "replica {id} is a member already, with another data directory; if that one is lost, run `trimtab cluster readmit {id}`, else start the new replica with another id"
+        "replica {id} is already a member with a different data directory; run `trimtab cluster \
+         readmit {id}` if that directory was lost, or give the new replica another --id"
     )]
     DiskMismatch { id: ReplicaId },
     #[error(
-        "replica {id} has the data directory of replica {other}; start it with its own empty one"
+        "replica {id} is using replica {other}'s data directory; restart it with an empty \
+         directory of its own"
     )]
     DiskTaken { id: ReplicaId, other: ReplicaId },
     #[error("replica {id} was removed from this cluster; {}", readmit_steps(.id))]
     DiskRemoved { id: ReplicaId },
     #[error(
-        "replica {other} has the address {address} already; start replica {id} with another one"
+        "address {address} is already used by replica {other}; restart replica {id} with a \
+         different address"
     )]
     AddressTaken {
         id: ReplicaId,
@@ -100,37 +105,39 @@ pub enum ChangeError {
     },
     #[error("{0}")]
     Invalid(String),
-    /// The client has a revoked identity.
+    /// The client's identity has been revoked.
     #[error(transparent)]
     Revoked(#[from] Rejection),
-    #[error("the cluster has {max} {what} already, which is the maximum; remove one first")]
+    #[error("the cluster already has the maximum of {max} {what}; remove one first")]
     TooMany { what: &'static str, max: usize },
     #[error(
-        "replica {id} is not a member of this cluster; `trimtab cluster status` lists the members"
+        "replica {id} is not a member of this cluster; run `trimtab cluster status` to list the \
+         members"
     )]
     NotAMember { id: ReplicaId },
     #[error(
-        "replica {id} has a vote already; to remove another replica, use `trimtab cluster remove`"
+        "replica {id} is already a voter; to remove another replica, use `trimtab cluster remove`"
     )]
     AlreadyVoter { id: ReplicaId },
-    #[error("replica {id} has no vote, so it cannot be replaced")]
+    #[error("replica {id} cannot be replaced because it is not a voter")]
     NotAVoter { id: ReplicaId },
     #[error(
-        "replica {id} is {behind} entries behind, at most {PROMOTE_LAG_MAX} are allowed; wait until it has caught up"
+        "replica {id} is {behind} entries behind (limit {PROMOTE_LAG_MAX}); wait for it to catch \
+         up"
     )]
     Behind { id: ReplicaId, behind: u64 },
-    /// The learner does not answer.
+    /// The learner to be promoted isn't responding.
     #[error(
-        "replica {id} does not answer; check that it runs and can be reached, then repeat the \
-         command"
+        "replica {id} is not responding; check that it is running and reachable, then retry"
     )]
     Unresponsive { id: ReplicaId },
-    #[error("replica {id} has the last vote; a cluster needs one")]
+    #[error("replica {id} is the last voter and cannot be removed")]
     LastVoter { id: ReplicaId },
     #[error("replica {id} is the leader; run `trimtab cluster transfer` first")]
     IsLeader { id: ReplicaId },
     #[error(
-        "only {reachable} of the {voters} remaining replicas with a vote can be reached, and {needed} are needed; start {} or remove them first, or the cluster is left without a quorum",
+        "the cluster would lose quorum: only {reachable} of {voters} remaining voters would be \
+         reachable ({needed} required); start or remove {} first",
         list(unreachable)
     )]
     LosesQuorum {
@@ -146,13 +153,14 @@ pub enum LeaderTransferError {
     #[error("this replica is not the leader")]
     NotLeader,
     #[error(
-        "replica {id} has no vote in this cluster, so it cannot lead; `trimtab cluster status` \
-         lists the replicas"
+        "replica {id} cannot become the leader because it is not a voter; run `trimtab cluster \
+         status` to list the replicas"
     )]
     NotAVoter { id: ReplicaId },
-    #[error("no other replica has a vote; add one and promote it first")]
+    #[error("there is no other voter; add and promote a replica first")]
     NoSuccessor,
-    #[error("{} did not become the leader within {} ms; `trimtab cluster status` shows if it can be reached and has caught up", .to.map_or("no other replica".to_owned(), |id| format!("replica {id}")), .after.as_millis())]
+    #[error("leadership transfer to {} timed out after {} ms; run `trimtab cluster status` to check \
+         that it is reachable and caught up", .to.map_or("another replica".to_owned(), |id| format!("replica {id}")), .after.as_millis())]
     TimedOut {
         to: Option<ReplicaId>,
         after: Duration,
@@ -167,7 +175,7 @@ fn list(ids: &[ReplicaId]) -> String {
     }
 }
 
-/// The change of members in a log entry, for the history.
+/// Returns the history record for a log entry's membership change, if it has one.
 pub fn entry_cluster_change(entry: &Entry) -> Result<Option<ClusterChange>, EntryError> {
     if entry.get_entry_type() != EntryType::EntryConfChangeV2 {
         return Ok(None);
@@ -176,7 +184,7 @@ pub fn entry_cluster_change(entry: &Entry) -> Result<Option<ClusterChange>, Entr
     Ok(record.map(|record| record.applied_at(Revision(entry.index))))
 }
 
-/// The context of a logged change: the data that Raft does not need.
+/// Application data attached to a membership change, which is opaque to Raft.
 #[derive(Clone, PartialEq, prost::Message)]
 struct ConfChangeContext {
     #[prost(btree_map = "uint64, message", tag = 1)]
@@ -185,19 +193,20 @@ struct ConfChangeContext {
     record: Option<Record>,
 }
 
-/// A change of members in a log entry.
+/// A membership change as stored in the log.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct ConfChangeEntry {
-    /// The part that Raft reads.
+    /// The configuration change that Raft applies.
     pub(super) conf: ConfChangeV2,
     pub(super) added: BTreeMap<ReplicaId, Member>,
-    /// The record for the history. `None` for an entry by which Raft ends a joint configuration.
+    /// The history record, or `None` for the entry that Raft appends to leave a joint
+    /// configuration.
     pub(super) record: Option<Record>,
 }
 
 impl ConfChangeEntry {
-    /// Creates a change from its steps. With more than one step, Raft uses a joint configuration
-    /// and ends it automatically.
+    /// Creates a change from its steps. For multi-step changes, Raft automatically enters and
+    /// leaves a joint configuration.
     pub(super) fn new(
         steps: &[(ConfChangeType, ReplicaId)],
         added: BTreeMap<ReplicaId, Member>,
@@ -227,26 +236,26 @@ impl ConfChangeEntry {
         }
     }
 
-    /// The data of the log entry.
+    /// Encodes the change as log entry data.
     pub(super) fn to_bytes(&self) -> Bytes {
         self.conf.encode_to_vec().into()
     }
 
-    /// Decodes the data of a log entry, and checks everything that Raft would not check.
+    /// Decodes log entry data, validating everything that Raft itself doesn't.
     pub(super) fn from_bytes(bytes: &[u8]) -> Result<Self, EntryError> {
         let malformed = |reason: String| malformed(WHAT, &reason);
         let conf = ConfChangeV2::decode(bytes).map_err(|error| malformed(error.to_string()))?;
         if ConfChangeTransition::try_from(conf.transition).is_err() {
-            return Err(malformed(format!("its way is {}", conf.transition)));
+            return Err(malformed(format!("unknown transition {}", conf.transition)));
         }
         if conf.changes.len() > STEPS_MAX {
-            return Err(malformed(format!("it has {} steps", conf.changes.len())));
+            return Err(malformed(format!("too many steps ({})", conf.changes.len())));
         }
         for step in &conf.changes {
             if ConfChangeType::try_from(step.change_type).is_err() || step.node_id == 0 {
                 let kind = step.change_type;
                 let id = step.node_id;
-                return Err(malformed(format!("it does {kind} to replica {id}")));
+                return Err(malformed(format!("invalid step of type {kind} for replica {id}")));
             }
         }
 
@@ -269,7 +278,7 @@ impl ConfChangeEntry {
             })
         };
         if let Some(id) = added.keys().find(|id| !is_added(**id)) {
-            return Err(malformed(format!("it does not add replica {id}")));
+            return Err(malformed(format!("no step adds new replica {id}")));
         }
 
         Ok(Self {
@@ -299,7 +308,7 @@ impl fmt::Display for Change {
 }
 
 impl Change {
-    /// Checks the parts of a change that do not depend on the current members.
+    /// Runs the checks that don't depend on the current membership.
     pub(super) fn check(&self) -> Result<(), ChangeError> {
         match self {
             Self::Add { id, member } => match member_violation(*id, member) {
@@ -307,14 +316,14 @@ impl Change {
                 None => Ok(()),
             },
             Self::Promote { id, replacing } if *replacing == Some(*id) => Err(
-                ChangeError::Invalid(format!("replica {id} cannot take its own place")),
+                ChangeError::Invalid(format!("replica {id} cannot replace itself")),
             ),
             Self::Promote { .. } | Self::Remove { .. } | Self::RemoveDisk { .. } => Ok(()),
         }
     }
 }
 
-/// Checks the maximum number of voters.
+/// Checks that `voters` doesn't exceed the voter limit.
 pub(super) fn check_voters(voters: usize) -> Result<(), ChangeError> {
     if voters > VOTERS_MAX {
         Err(ChangeError::TooMany {
@@ -336,17 +345,17 @@ mod tests {
     }
 
     #[test]
-    fn change_of_members_round_trip() {
+    fn membership_change_round_trip() {
         let steps = [(ConfChangeType::AddLearnerNode, ReplicaId(4))];
         let change = ConfChangeEntry::new(&steps, added(4, "replica-4:1", 9), None);
         assert_eq!(ConfChangeEntry::from_bytes(&change.to_bytes()), Ok(change));
-        // The entry with which Raft ends a joint configuration is empty.
+        // Raft leaves a joint configuration with an empty entry.
         let leave = ConfChangeEntry::from_bytes(&[]).expect("decodes");
         assert!(leave.conf.leave_joint());
     }
 
     #[test]
-    fn change_that_raft_would_not_check_is_refused() {
+    fn change_that_raft_would_not_check_is_rejected() {
         let learner = [(ConfChangeType::AddLearnerNode, ReplicaId(4))];
         let with = |mutate: fn(&mut ConfChangeV2)| {
             let mut change = ConfChangeEntry::new(&learner, BTreeMap::new(), None);
@@ -367,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_change_names_the_next_step() {
+    fn rejected_change_suggests_a_next_step() {
         let error = ChangeError::LosesQuorum {
             voters: 3,
             reachable: 1,
@@ -376,7 +385,7 @@ mod tests {
         };
         let text = error.to_string();
         assert!(
-            text.contains("start replicas 2, 3 or remove them first"),
+            text.contains("start or remove replicas 2, 3 first"),
             "{text}"
         );
     }

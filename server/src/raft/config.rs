@@ -1,4 +1,4 @@
-//! The settings of a Raft node.
+//! Raft node configuration.
 
 use std::time::Duration;
 
@@ -7,24 +7,24 @@ use trimtab_registry::replica::ReplicaId;
 
 use crate::raft::storage::records::Identity;
 
-/// The default of `--election-timeout`, which is also its minimum.
+/// The default and minimum `--election-timeout`.
 pub const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Maximum size of the entries in one message, in bytes. The limit of the transport leaves room for
-/// one more entry of the largest size.
+/// Maximum total size of the entries in one message. The transport's limit leaves room for one more
+/// maximum-size entry.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
-/// Maximum number of unanswered messages to one follower. After a broken connection they are sent
-/// again.
+/// Maximum number of unacknowledged messages per follower. These are resent if the connection
+/// breaks.
 const MESSAGES_IN_FLIGHT_MAX: usize = 256;
 
-/// Maximum size of accepted and uncommitted proposals, in bytes. It bounds the memory of a leader
-/// without a quorum.
+/// Maximum total size of uncommitted proposals, which bounds a leader's memory use after quorum
+/// loss.
 const UNCOMMITTED_BYTES_MAX: u64 = 32 << 20;
 
-/// Maximum size of the entries applied in one round, in bytes. A long replay must leave time for
+/// Maximum total size of the entries applied per round, so that a long replay doesn't starve
 /// heartbeats.
 const APPLIED_PER_ROUND_BYTES_MAX: u64 = 4 << 20;
 
@@ -32,23 +32,25 @@ const APPLIED_PER_ROUND_BYTES_MAX: u64 = 4 << 20;
 pub struct ReplicaConfig {
     pub id: ReplicaId,
     pub disk_id: u64,
-    /// Identifies the proposals of this process: a random number that is generated at each start.
+    /// A random number, generated on startup, that identifies this process's proposals.
     pub incarnation: u64,
     pub tick_interval: Duration,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: usize,
-    /// Ticks without a leader after which an election may begin. It begins before twice as many
-    /// have passed.
+    /// Base election timeout in ticks. The actual timeout is randomized between one and two times
+    /// this value.
     pub election_ticks: usize,
-    /// Entries applied between two snapshots.
+    /// Number of entries to apply between snapshots.
     pub snapshot_count: u64,
-    /// Entries kept before a snapshot for followers that are a little behind.
+    /// Number of entries retained before a snapshot, for slightly lagging followers.
     pub trailing_entries: u64,
 }
 
 impl ReplicaConfig {
-    /// Defaults: ticks of 50 ms, a heartbeat every 2, an election after 10 to 20, and a snapshot
-    /// every 10,000 entries that keeps the last 2,000.
+    /// Returns the default configuration.
+    ///
+    /// A tick is 50 ms, heartbeats are sent every 2 ticks, and elections start after 10 to 20. A
+    /// snapshot is taken every 10,000 entries, and the last 2,000 are retained.
     pub fn new(identity: Identity, incarnation: u64) -> Self {
         Self {
             id: identity.replica(),
@@ -63,12 +65,12 @@ impl ReplicaConfig {
     }
 }
 
-/// The number of whole ticks of 50 ms in a duration.
+/// Converts a duration to 50 ms ticks, rounding down.
 pub const fn ticks_in(duration: Duration) -> usize {
     (duration.as_millis() / TICK_INTERVAL.as_millis()) as usize
 }
 
-/// The configuration of the `raft` crate for a replica that has applied entries up to `applied`.
+/// Returns the `raft` crate's configuration for a replica that has applied entries up to `applied`.
 pub(super) fn raft_config(config: &ReplicaConfig, applied: u64) -> Config {
     Config {
         id: config.id.0,
@@ -79,8 +81,8 @@ pub(super) fn raft_config(config: &ReplicaConfig, applied: u64) -> Config {
         max_inflight_msgs: MESSAGES_IN_FLIGHT_MAX,
         check_quorum: true,
         pre_vote: true,
-        // A quorum confirms each read. Lease-based reads count ticks, and ticks stop while a
-        // process is paused, so a leader that was replaced meanwhile would return stale data.
+        // Confirm every read with a quorum. Lease-based reads rely on ticks, which stop while a
+        // process is paused, so a deposed leader could return stale data.
         read_only_option: ReadOnlyOption::Safe,
         max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
         max_committed_size_per_ready: APPLIED_PER_ROUND_BYTES_MAX,

@@ -1,4 +1,4 @@
-//! The bytes of log entries and snapshots: see [`trimtab_registry::encoding`].
+//! Log entry and snapshot encoding. See also [`trimtab_registry::encoding`].
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -10,27 +10,26 @@ use trimtab_registry::state::Registry;
 
 use super::membership::Membership;
 
-/// Maximum size of a command in the log, in bytes. An entry must fit in one message, and a message
-/// in the limit of the transport.
+/// Maximum encoded command size. An entry has to fit in a single message within the transport's
+/// size limit.
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;
 
-/// A log entry or a snapshot that cannot be decoded: it is damaged, or was written by a newer
-/// release.
+/// An error decoding a log entry or snapshot that is corrupt or was written by a newer release.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} cannot be read: {reason}")]
+#[error("failed to decode {what}: {reason}")]
 pub struct EntryError {
     pub(super) what: &'static str,
     pub(super) reason: String,
 }
 
-/// The context of a log entry: the proposal that it comes from.
+/// Identifies the proposal that produced a log entry. Stored in the entry's context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProposalId {
-    /// The process that proposed it: a random number that is generated at each start.
+    /// A random number, generated on startup, that identifies the proposing process.
     pub incarnation: u64,
-    /// Counts the proposals of that process.
+    /// The proposal's sequence number within that process.
     pub sequence: u64,
-    /// The term in which it was proposed. It has no effect in another one.
+    /// The term in which the proposal was made. It has no effect in any other term.
     pub term: u64,
 }
 
@@ -44,7 +43,7 @@ impl ProposalId {
         )
     }
 
-    /// The context of the log entry.
+    /// Encodes the ID as a log entry context.
     pub fn to_bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];
         let fields = [self.incarnation, self.sequence, self.term];
@@ -54,7 +53,7 @@ impl ProposalId {
         bytes
     }
 
-    /// Decodes the context of a log entry. `None` if it has no proposal id.
+    /// Decodes a log entry context, returning `None` if it isn't a proposal ID.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (incarnation, rest) = bytes.split_first_chunk()?;
         let (sequence, term) = rest.split_first_chunk()?;
@@ -66,9 +65,11 @@ impl ProposalId {
     }
 }
 
-/// The command of a committed entry. `None` if it has none, or was proposed in another term. Raft
-/// forwards late proposals to the next leader, when their callers already know that nothing was
-/// done.
+/// Returns a committed entry's command, or `None` if it has none or was proposed in a different
+/// term.
+///
+/// A delayed proposal can reach a later leader after its proposer has been told that it failed, so
+/// it must not take effect.
 pub fn entry_command(entry: &Entry) -> Result<Option<Command>, EntryError> {
     let is_late = ProposalId::from_bytes(&entry.context).is_some_and(|id| id.term != entry.term);
     let has_command = entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty();
@@ -79,7 +80,7 @@ pub fn entry_command(entry: &Entry) -> Result<Option<Command>, EntryError> {
     }
 }
 
-/// The content of a snapshot, apart from its position in the log.
+/// The state stored in a snapshot.
 #[derive(Debug, Default)]
 pub struct State {
     pub membership: Membership,
@@ -91,12 +92,12 @@ pub fn encode_command(command: &Command) -> Bytes {
     command.encode().into()
 }
 
-/// Decodes the command of a log entry.
+/// Decodes a log entry's command.
 pub fn decode_command(bytes: &[u8]) -> Result<Command, EntryError> {
     Command::decode(bytes).map_err(|error| malformed("a command", &error))
 }
 
-/// Encodes the data of a snapshot: the members with their length, and the registry.
+/// Encodes snapshot data as the length-prefixed membership followed by the registry.
 pub fn encode_state(membership: &Membership, registry: &Registry) -> Bytes {
     let mut bytes = Vec::new();
     for part in state_parts(membership, registry) {
@@ -105,7 +106,7 @@ pub fn encode_state(membership: &Membership, registry: &Registry) -> Bytes {
     bytes.into()
 }
 
-/// The result of [`encode_state`] in parts. Each is encoded when the iterator returns it.
+/// Like [`encode_state`], but encodes lazily, one part at a time.
 pub(super) fn state_parts(
     membership: &Membership,
     registry: &Registry,
@@ -114,7 +115,7 @@ pub(super) fn state_parts(
     std::iter::once(members).chain(registry.snapshot().encode())
 }
 
-/// Decodes the data of a snapshot.
+/// Decodes snapshot data.
 pub fn decode_state(bytes: &Bytes) -> Result<State, EntryError> {
     const WHAT: &str = "a snapshot";
     let mut bytes = bytes.clone();
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn command_of_a_newer_cluster_version_is_refused_with_what_to_do() {
+    fn command_from_a_newer_cluster_version_is_rejected_with_a_hint() {
         let newer = Command::SetClusterVersion(SUPPORTED + 1);
         let bytes = encode_command(&newer);
         let error = decode_command(&bytes).expect_err("is newer").to_string();

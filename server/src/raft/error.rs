@@ -1,4 +1,4 @@
-//! Errors of writes and linearizable reads.
+//! Errors from proposals, reads, message delivery and the Raft thread.
 
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::replica::ReplicaId;
@@ -8,40 +8,43 @@ use super::message::MessageError;
 use crate::raft::conf_change::ChangeError;
 use crate::raft::storage::error::{REPLACE_REPLICA, readmit_steps};
 
-/// Why a command or a read has no result.
+/// An error from a proposal or linearizable read.
+///
+/// Except for [`ProposeError::Unknown`], an error means that the request had no effect.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ProposeError {
     #[error(transparent)]
     Rejected(Rejection),
-    /// This replica does not lead, or the leader was replaced before it took the command. Nothing
-    /// was done.
+    /// This replica isn't the leader, or the leader changed before the command was committed.
     #[error("this replica is not the leader{}", match .leader {
-        Some(id) => format!("; replica {id} is"),
+        Some(id) => format!("; the current leader is replica {id}"),
         None => ", and no leader is known".to_owned(),
     })]
     NotLeader { leader: Option<ReplicaId> },
-    /// No leader could be reached in time. Nothing was done.
+    /// Timed out waiting for a leader.
     #[error("no quorum: {reason}")]
     Unavailable { reason: String },
-    /// The disk of this replica failed. Nothing was done.
-    #[error("another replica must answer this: {reason}")]
+    /// This replica's disk has failed.
+    #[error("this replica's storage is unavailable, so use another replica: {reason}")]
     Halted { reason: String },
     #[error(
-        "the change may have been made: {reason}. Check the state, or repeat the request with the same request id"
+        "the change may or may not have been applied: {reason}. Check the current state, or \
+         retry with the same request ID"
     )]
     Unknown { reason: String },
-    /// Too many requests are waiting. Nothing was done.
-    #[error("{reason}; try again shortly")]
+    /// Too many requests are pending.
+    #[error("{reason}; retry shortly")]
     Overloaded { reason: String },
-    /// The change of members was refused. Nothing was done.
+    /// The membership change was rejected.
     #[error(transparent)]
     Members(ChangeError),
-    /// The command is too large for a log entry. Nothing was done.
-    #[error("the request takes {bytes} bytes in the log, at most {max} are allowed; split it")]
+    /// The command is too large for a log entry.
+    #[error("the request is too large ({bytes} bytes encoded, limit {max}); split it into smaller \
+         requests")]
     TooLarge { bytes: usize, max: usize },
     #[error(transparent)]
     Unreadable(#[from] EntryError),
-    /// This replica has stopped. Nothing was done.
+    /// This replica has stopped.
     #[error("this replica has stopped: {reason}")]
     Stopped { reason: String },
 }
@@ -50,37 +53,45 @@ pub enum ProposeError {
 pub enum DeliverError {
     #[error(transparent)]
     Rejected(#[from] MessageError),
-    #[error("this replica has too many messages waiting; send it again")]
+    #[error("this replica's message queue is full; retry shortly")]
     Full,
     #[error("this replica has stopped: {reason}")]
     Stopped { reason: String },
 }
 
-/// Why a replica has stopped for good. The message says what to do.
+/// An unrecoverable error that stops the replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FatalError {
-    #[error("committed entry {index} cannot be applied: {source}")]
+    #[error("failed to apply committed entry {index}: {source}")]
     UnreadableEntry { index: u64, source: EntryError },
     #[error(
-        "committed entry {index} has an impossible change of members: {reason}; please report this with the log"
+        "committed entry {index} contains an invalid membership change: {reason}; please report \
+         this and include the logs"
     )]
     MembershipChange { index: u64, reason: String },
     #[error(
-        "replica {id} was removed from the cluster, so it has stopped. To bring it back, {}", readmit_steps(.id)
+        "replica {id} was removed from the cluster and has stopped. To bring it back, {}", readmit_steps(.id)
     )]
     Removed { id: ReplicaId },
-    #[error("the snapshot of entry {index} cannot be used: {reason}")]
+    #[error("failed to load the snapshot at index {index}: {reason}")]
     Snapshot { index: u64, reason: String },
     #[error(
-        "this replica lost entries that it had confirmed: its log ends at {last}, and it had confirmed entries up to {acknowledged}. Its data directory was emptied or replaced. Start it with the right directory. If that is lost, {REPLACE_REPLICA}"
+        "this replica's data directory was emptied or replaced: it acknowledged entries up to \
+         {acknowledged}, but its log ends at {last}. Restart it with the original directory. If \
+         that is lost, {REPLACE_REPLICA}"
     )]
     LostEntries { last: u64, acknowledged: u64 },
     #[error(
-        "the data directory does not hold what this replica had written before its disk failed (term {term}, entries up to {index}): it was emptied or replaced. Start this replica with the right directory. If that is lost, {REPLACE_REPLICA}"
+        "this replica's data directory was emptied or replaced: data written before the disk \
+         failure is missing (term {term}, entries up to {index}). Restart it with the original \
+         directory. If that is lost, {REPLACE_REPLICA}"
     )]
     DurableStateLost { term: u64, index: u64 },
     #[error(
-        "replica {id} has stopped: its committed entries, up to {commit}, contradict the log of the leader, replica {leader}. It may have the only copy of changes that the others lost. Keep it stopped, and first save its data: `trimtab snapshot save diverged.snap --data-dir DIR`. docs/guides/disaster-recovery.md says how to get the changes back. Then {REPLACE_REPLICA}"
+        "replica {id} has stopped because its committed entries (up to {commit}) conflict with \
+         the leader's log (replica {leader}). It may hold the only copy of some changes, so keep \
+         it stopped and run `trimtab snapshot save diverged.snap --data-dir DIR`. See \
+         docs/guides/disaster-recovery.md to recover the changes, then {REPLACE_REPLICA}"
     )]
     Diverged {
         id: ReplicaId,
@@ -89,9 +100,9 @@ pub enum FatalError {
     },
     #[error("{0}")]
     Storage(String),
-    /// The Raft library refused its configuration or state.
+    /// The Raft library rejected its configuration or state.
     #[error("Raft has stopped: {0}")]
     Raft(String),
-    #[error("Raft stopped because of a bug: {0}; please report this with the log")]
+    #[error("Raft panicked: {0}; please report this and include the logs")]
     Panicked(String),
 }

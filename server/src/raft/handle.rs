@@ -1,4 +1,5 @@
-//! The client of the Raft thread: propose, dry run, linearizable read, local read.
+//! The async interface to the Raft thread, for proposals, dry runs, and linearizable and local
+//! reads.
 
 use std::slice;
 use std::sync::Arc;
@@ -28,28 +29,30 @@ use crate::raft::storage::sync_times::SyncTimes;
 use crate::raft::transport::Peers;
 use crate::raft::transport::heartbeat::PeerState;
 
-/// How long a request waits for a leader: one and a half elections. Clients wait longer, so that
-/// they get the answer.
+/// How long a request waits for a leader, roughly one and a half elections. Client timeouts are
+/// longer so that clients see the resulting error.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long an accepted proposal may take to be committed and applied here.
+/// Timeout for an accepted proposal to be committed and applied locally.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a linearizable read may take.
+/// Timeout for a linearizable read.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a linearizable read of the revision may take: a little more than an election. Every
-/// command of an operator begins with it. The client must get the error while it still has time to
-/// ask another replica.
+/// Timeout for a linearizable revision read, slightly longer than an election.
+///
+/// Every operator command starts with this read, so it must fail while the client still has time to
+/// try another replica.
 const REVISION_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Pause between two attempts to propose. It is short, because an election takes little time.
+/// Backoff between proposal attempts. Kept short because elections finish quickly.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
-/// Maximum weight of callers' requests in the queue: a few rounds. More would wait too long.
+/// Maximum total weight of queued client requests. Limiting this to a few rounds' worth bounds
+/// queueing delay.
 pub(super) const CALLER_INPUTS_MAX: usize = 3_072;
 
-/// Reads of the registry that run at once. More would take processor time from messages of Raft and
+/// Maximum number of concurrent registry reads, which leaves CPU time for Raft messages and
 /// keepalives.
 pub(super) const READS_MAX: usize = 2;
 
@@ -59,7 +62,7 @@ mod members;
 pub mod sender;
 mod step;
 
-/// A handle of the Raft thread. Cheap to clone. The thread ends when the last handle is dropped.
+/// A cheaply cloneable handle to the Raft thread, which exits when the last handle is dropped.
 #[derive(Clone, Debug)]
 pub struct Handle {
     inner: Arc<Inner>,
@@ -93,56 +96,62 @@ impl Handle {
         }
     }
 
-    /// The id of this replica.
+    /// Returns this replica's ID.
     pub fn id(&self) -> ReplicaId {
         self.inner.identity.replica()
     }
 
-    /// The id of this replica's data directory: a random number.
+    /// Returns the random ID that identifies this replica's data directory.
     pub fn disk_id(&self) -> u64 {
         self.inner.identity.disk_id
     }
 
-    /// The id of the cluster: a hash of its founders.
+    /// Returns the cluster ID, which is a hash of the initial members.
     pub fn cluster_id(&self) -> u64 {
         self.inner.identity.cluster_id
     }
 
-    /// The status of this replica after its last round.
+    /// Subscribes to this replica's status, which is updated after each round.
     pub fn status(&self) -> watch::Receiver<ConsensusStatus> {
         self.inner.status.clone()
     }
 
-    /// The time to write and sync each record of the log.
+    /// Returns write and sync latencies for the write-ahead log.
     pub(crate) fn sync_times(&self) -> &SyncTimes {
         &self.inner.sync_times
     }
 
-    /// The time from each proposal of this replica until it is applied here.
+    /// Returns a histogram of the time from proposing a command to applying it locally.
     pub(crate) fn commit_seconds(&self) -> Histogram {
         self.inner.commit_seconds.clone()
     }
 
-    /// Whether the registry of this replica may be outdated: no leader is known, or the process was
-    /// paused for so long that another leader may have been elected.
+    /// Returns whether the local registry may be stale, either because there's no known leader or
+    /// because the process stalled long enough for a new one to be elected.
     pub fn may_be_stale(&self) -> bool {
         let detector = &self.inner.shared.stall_detector;
         detector.is_stalled(std::time::Instant::now()) || !self.inner.status.borrow().has_leader()
     }
 
-    /// The time since the Raft thread ended its last round. It is short unless the disk blocks.
+    /// Returns the time since the Raft thread last completed a round. A large value usually means
+    /// that it's blocked on the disk.
     pub(crate) fn since_last_round(&self) -> Duration {
         let detector = &self.inner.shared.stall_detector;
         detector.since_last_round(std::time::Instant::now())
     }
 
-    /// Proposes a command, whichever replica leads, and waits until it is applied here. So the
-    /// caller reads its own write from this replica.
+    /// Proposes a command and waits until it's applied locally.
+    ///
+    /// This works on any replica, and subsequent reads from the same replica observe the write.
     ///
     /// # Errors
     ///
-    /// See [`ProposeError`]. After [`ProposeError::Unknown`] the command may have taken effect.
-    /// After any other error it has not.
+    /// After [`ProposeError::Unknown`], the command may have taken effect. Any other error means
+    /// that it hasn't.
+    ///
+    /// # Cancel safety
+    ///
+    /// The command may still be applied if the future is dropped.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         let results = self.propose_many(slice::from_ref(&command)).await?;
         results
@@ -151,7 +160,8 @@ impl Handle {
             .unwrap_or_else(|| Err(self.stopped()))
     }
 
-    /// As [`Handle::propose`], for up to `COMMANDS_MAX` commands. Each has a result of its own.
+    /// Like [`Handle::propose`], but proposes up to `COMMANDS_MAX` commands and returns a result
+    /// for each.
     pub async fn propose_many(
         &self,
         commands: &[Command],
@@ -168,10 +178,10 @@ impl Handle {
 
         let started = Instant::now();
         let deadline = started + LEADER_TIMEOUT;
-        // Each result is a refusal until a leader has accepted the command.
+        // Every result is `NotLeader` until a leader accepts the command.
         let rejected = |_| Err(ProposeError::NotLeader { leader: None });
         let mut results: Vec<_> = commands.iter().map(rejected).collect();
-        // The positions of the commands that no leader has accepted yet.
+        // Indexes of the commands that no leader has accepted yet.
         let mut unaccepted: Vec<usize> = (0..commands.len()).collect();
 
         let error = loop {
@@ -187,8 +197,8 @@ impl Handle {
                 results[*position] = response;
             }
 
-            // After `NotLeader` a command has had no effect, so it is safe to propose it again to
-            // the next leader.
+            // A command that failed with `NotLeader` had no effect, so it's safe to retry with the
+            // next leader.
             unaccepted.retain(|position| {
                 matches!(results[*position], Err(ProposeError::NotLeader { .. }))
             });
@@ -204,7 +214,7 @@ impl Handle {
             sleep(RETRY_BACKOFF).await;
         };
 
-        // If some commands have a result already, the error applies only to the others.
+        // If some commands already completed, only report the error for the rest.
         if unaccepted.len() == commands.len() {
             return Err(error);
         }
@@ -214,12 +224,13 @@ impl Handle {
         Ok(results)
     }
 
-    /// Proposes a command that expires leases, if this replica leads. It does not wait behind the
-    /// proposals of callers, and is not refused under overload.
+    /// Proposes a lease expiry command, ahead of client proposals and exempt from their overload
+    /// limits.
     ///
     /// # Errors
     ///
-    /// When this replica does not lead, or the result is not known. The lessor proposes it again.
+    /// Returns an error if this replica isn't the leader or the outcome is unknown. The lessor is
+    /// responsible for retrying.
     pub async fn propose_expiry(&self, command: &Command) -> Result<Outcome, ProposeError> {
         let (reply, response) = oneshot::channel();
         self.queue(
@@ -230,8 +241,7 @@ impl Handle {
         self.await_outcome(deadline, response).await
     }
 
-    /// The outcome that a command would have now, on a state no older than this call. Changes
-    /// nothing.
+    /// Evaluates a command against up-to-date state and returns its outcome without applying it.
     pub async fn dry_run(&self, command: Command) -> Result<Outcome, ProposeError> {
         self.operator_read_barrier().await?;
         self.read(move |registry| registry.plan(&command))
@@ -239,14 +249,13 @@ impl Handle {
             .map_err(ProposeError::Rejected)
     }
 
-    /// Waits until this replica has applied everything that was committed before the call. Returns
-    /// the index that is applied.
+    /// Waits until this replica has applied everything committed before the call, and returns the
+    /// applied index.
     pub async fn read_barrier(&self) -> Result<u64, ProposeError> {
         self.barrier(Priority::Normal).await
     }
 
-    /// As [`Handle::read_barrier`], for a request of an operator. Instances and callers cannot use
-    /// up its capacity.
+    /// Like [`Handle::read_barrier`], but can use queue capacity reserved for operators.
     pub async fn operator_read_barrier(&self) -> Result<u64, ProposeError> {
         self.barrier(Priority::High).await
     }
@@ -261,8 +270,7 @@ impl Handle {
         }
     }
 
-    /// The revision of the registry, no older than any change that was acknowledged before the
-    /// call.
+    /// Returns a registry revision that includes every change acknowledged before the call.
     pub async fn revision(&self) -> Result<u64, ProposeError> {
         match timeout(REVISION_TIMEOUT, self.operator_read_barrier()).await {
             Ok(result) => result,
@@ -270,22 +278,24 @@ impl Handle {
         }
     }
 
-    /// The registry as this replica has applied it, with every change that was acknowledged here
-    /// before the call. This copy does not change.
+    /// Returns a point-in-time copy of the local registry, including every change that this replica
+    /// has acknowledged.
     pub fn registry(&self) -> Registry {
         self.inner.registry.borrow().clone()
     }
 
-    /// Reads the registry on a thread for blocking work. At most `READS_MAX` reads run at once, the
-    /// others wait. Neither consensus nor the tasks that carry its messages wait for a read.
+    /// Runs `read` against the local registry on the blocking thread pool.
+    ///
+    /// At most `READS_MAX` reads run concurrently, and the rest wait. Reads never block consensus
+    /// or its transport.
     pub async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Registry) -> T + Send + 'static,
     ) -> Result<T, ProposeError> {
         let permit = Arc::clone(&self.inner.reads).acquire_owned().await;
         let registry = self.registry();
-        // A blocking read continues when its caller has given up. So the closure owns the permit:
-        // otherwise abandoned reads would not count against the limit.
+        // The closure owns the permit because a blocking read keeps running after its future is
+        // dropped, and must still count against the limit.
         let done = spawn_blocking(move || {
             let _permit = permit;
             read(&registry)
@@ -293,9 +303,10 @@ impl Handle {
         done.await.map_err(|_| self.stopped())
     }
 
-    /// Checks that this number of changes of instances would be accepted now. Called before a
-    /// request is parsed. Otherwise an overloaded replica would spend its time on requests that it
-    /// refuses.
+    /// Checks that the queue has room for this many instance changes.
+    ///
+    /// Call this before parsing a request, so that an overloaded replica doesn't waste time on
+    /// requests it will reject.
     pub fn check_capacity(&self, changes: usize) -> Result<(), ProposeError> {
         let waiting = self.inner.shared.caller_inputs.load(Ordering::Relaxed);
         if waiting + changes <= CALLER_INPUTS_MAX {
@@ -305,8 +316,8 @@ impl Handle {
         }
     }
 
-    /// Stops the replica. A leader transfers its leadership first, if another replica can lead.
-    /// Returns when the files are closed.
+    /// Stops the replica and waits for its files to be closed. A leader first transfers leadership,
+    /// if there's another voter.
     pub async fn shutdown(&self) {
         let mut input = Input::Stop;
         while let Err(TrySendError::Full(returned)) = self.inner.inputs.try_send(input) {
@@ -316,8 +327,8 @@ impl Handle {
         self.inner.stopped.cancelled().await;
     }
 
-    /// Proposes commands through this replica's own Raft node, once a leader is known, and waits
-    /// for the results. After [`ProposeError::NotLeader`] a command may be proposed again.
+    /// Waits for a leader, submits commands through the local Raft node and collects their results.
+    /// Commands that fail with [`ProposeError::NotLeader`] can be retried.
     async fn submit(
         &self,
         commands: Vec<Bytes>,
@@ -344,8 +355,7 @@ impl Handle {
         let mut results = Vec::with_capacity(responses.len());
         for response in responses {
             match self.await_outcome(deadline, response).await {
-                // The Raft thread gives these errors to all commands of an input or to none, so the
-                // first one stands for the whole batch.
+                // These errors always apply to the entire batch, so return on the first one.
                 Err(error @ (ProposeError::Overloaded { .. } | ProposeError::Halted { .. })) => {
                     return Err(error);
                 }
@@ -355,8 +365,8 @@ impl Handle {
         Ok(results)
     }
 
-    /// Waits for the result of one proposal. After the deadline the result is unknown, because the
-    /// command may still be committed.
+    /// Waits for a proposal's result. A timeout is reported as an unknown outcome, since the
+    /// command may still commit.
     async fn await_outcome(
         &self,
         deadline: Instant,
@@ -369,8 +379,8 @@ impl Handle {
                 tracing::debug!(index, "proposal completed");
                 result.map_err(ProposeError::Rejected)
             }
-            // The channel was dropped without an answer, so the Raft thread has stopped before it
-            // took the request from the queue.
+            // A dropped reply channel means that the Raft thread stopped before dequeuing the
+            // request.
             Ok(Err(_)) => Err(self.stopped()),
             Err(_) => Err(ProposeError::Unknown {
                 reason: format!(
@@ -381,7 +391,7 @@ impl Handle {
         }
     }
 
-    /// Encodes a command for the log, if every replica can apply it.
+    /// Encodes a command after checking that every replica will be able to apply it.
     fn encode(&self, command: &Command) -> Result<Bytes, ProposeError> {
         self.inner
             .registry
@@ -407,7 +417,7 @@ impl Handle {
         let is_decided =
             |status: &ConsensusStatus| status.leader().is_some() || status.fatal.is_some();
         let found = async {
-            // The guard must not outlive this block: it cannot cross an await.
+            // Drop the watch guard within this block, since it can't be held across an await.
             let found = status.wait_for(is_decided).await;
             found.is_ok_and(|status| status.fatal.is_none())
         };
@@ -418,13 +428,13 @@ impl Handle {
         }
     }
 
-    /// Passes an input to the Raft thread without waiting. Refuses the input if the queue, or the
-    /// share of it that `priority` may use, is full.
+    /// Queues an input for the Raft thread without blocking. Fails if the queue has no capacity
+    /// left for `priority`.
     fn queue(&self, input: Input, priority: Priority) -> Result<(), ProposeError> {
         let waiting = &self.inner.shared.caller_inputs;
         let weight = input.weight();
-        // The weight is added before the check, so that concurrent callers cannot all take the same
-        // free room. It is subtracted again below if the input is not queued.
+        // Reserve the weight before checking it, so that concurrent requests can't claim the same
+        // capacity. The reservation is released below on failure.
         let before = waiting.fetch_add(weight, Ordering::Relaxed);
         let queued = if weight == 0 || before + weight <= priority.permits(CALLER_INPUTS_MAX) {
             self.inner.inputs.try_send(input)
@@ -455,10 +465,10 @@ impl Handle {
 
     fn stop_reason(&self) -> String {
         let fatal = self.inner.status.borrow().fatal.clone();
-        fatal.unwrap_or_else(|| "it is shutting down".to_owned())
+        fatal.unwrap_or_else(|| "shutting down".to_owned())
     }
 
-    /// The error for a missing quorum. It names the members that do not answer.
+    /// Builds a no-quorum error that lists the unresponsive members.
     fn unavailable(&self) -> ProposeError {
         let peers = &self.inner.peers;
         let status = self.inner.status.borrow().clone();
@@ -471,9 +481,9 @@ impl Handle {
             .map(|id| id.to_string())
             .collect();
         let others = match unresponsive.as_slice() {
-            [] => format!("the replicas elect a leader in term {}", status.term),
-            [id] => format!("replica {id} does not answer"),
-            several => format!("replicas {} do not answer", several.join(", ")),
+            [] => format!("a leader election is in progress (term {})", status.term),
+            [id] => format!("replica {id} is not responding"),
+            several => format!("replicas {} are not responding", several.join(", ")),
         };
 
         let reason = match &status.halted {
@@ -486,6 +496,6 @@ impl Handle {
 
 fn overloaded() -> ProposeError {
     ProposeError::Overloaded {
-        reason: "this replica has too many requests waiting".to_owned(),
+        reason: "this replica has too many pending requests".to_owned(),
     }
 }

@@ -1,4 +1,4 @@
-//! The state with which a replica starts in an empty data directory.
+//! The initial state written to an empty data directory.
 
 use std::collections::BTreeMap;
 
@@ -13,16 +13,18 @@ use super::membership::{Member, Membership};
 use crate::raft::storage::records::LogPosition;
 use crate::raft::storage::recovery::PersistedState;
 
-/// The first state of a founder: a snapshot at index 1, term 1, with all founders as voters and an
-/// empty registry. All founders have the same one, so their logs match from the start.
+/// Returns the initial state for a new cluster.
+///
+/// This is a snapshot at index 1 and term 1, with an empty registry and every initial member as a
+/// voter. All members compute the same snapshot, so their logs match from the start.
 pub fn bootstrap_state(initial_members: &BTreeMap<ReplicaId, Member>) -> PersistedState {
     let mut registry = Registry::new();
     registry.skip(Position { index: 1, term: 1 });
     bootstrap_state_with(initial_members, &registry, 0)
 }
 
-/// As [`bootstrap_state`], with the registry of a snapshot from the cluster `restored_from`, at its
-/// position.
+/// Like [`bootstrap_state`], but starts from a registry restored from cluster `restored_from`, at
+/// that registry's log position.
 pub fn bootstrap_state_with(
     initial_members: &BTreeMap<ReplicaId, Member>,
     registry: &Registry,
@@ -50,8 +52,8 @@ pub fn bootstrap_state_with(
     }
 }
 
-/// The first state of a replica that was added to a running cluster. It is empty, and without
-/// voters. The leader sends a snapshot.
+/// Returns the initial state for a replica joining a running cluster. It has no data or voters
+/// until the leader sends a snapshot.
 pub fn join_state() -> PersistedState {
     PersistedState {
         hard_state: HardState::default(),
@@ -61,7 +63,7 @@ pub fn join_state() -> PersistedState {
     }
 }
 
-/// A snapshot of the log up to `at`.
+/// Builds a snapshot covering the log up to `at`.
 fn build_snapshot(at: Position, members: ConfState, data: Bytes) -> Snapshot {
     let mut snapshot = Snapshot {
         data,

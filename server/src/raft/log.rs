@@ -1,8 +1,8 @@
-//! The log since the latest snapshot, in memory, as the `raft` crate reads it.
+//! The in-memory log, which implements the `raft` crate's storage trait.
 //!
-//! It has the entries that are on disk, or will be at the end of the current round. The library
-//! keeps newer ones itself. The data of the snapshot is not in memory. It is read from disk when a
-//! follower needs it.
+//! It mirrors the entries that are on disk, or will be by the end of the current round. The `raft`
+//! crate buffers newer entries itself. Snapshot data isn't kept in memory, and is read from disk
+//! when a follower needs it.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -15,29 +15,29 @@ use trimtab_registry::replica::ReplicaId;
 use super::membership::contains_member;
 use crate::raft::storage::records::LogPosition;
 
-/// The approximate cost of an entry beyond its data, in bytes.
+/// Approximate per-entry overhead, in addition to the entry's data.
 const ENTRY_OVERHEAD_BYTES: u64 = 32;
 
-/// The metadata of the snapshot, the entries after it, and some entries before it for followers
-/// that are a little behind.
+/// The latest snapshot's metadata and all later entries, plus some earlier entries for slightly
+/// lagging followers.
 #[derive(Debug)]
 pub struct Log {
     hard_state: HardState,
     /// The latest snapshot, without its data.
     snapshot: Snapshot,
     snapshot_bytes: u64,
-    /// The last entry that was removed. `entries` begin after it.
+    /// The last compacted entry, which immediately precedes `entries`.
     base: LogPosition,
     entries: VecDeque<Entry>,
-    /// The index of the entry that added each member, by id. A member is never sent a snapshot from
-    /// before that entry.
+    /// The log index at which each member was added. A member is never sent a snapshot older than
+    /// this.
     joined: BTreeMap<ReplicaId, u64>,
-    /// A member needs a newer snapshot than the latest one. Set while the library reads the log.
+    /// Set when Raft requests a snapshot for a member and the latest one is too old.
     needs_newer_snapshot: Cell<bool>,
 }
 
 impl Log {
-    /// Creates the log from what was read from disk and checked.
+    /// Creates a log from validated on-disk state.
     pub fn new(
         hard_state: HardState,
         snapshot: Snapshot,
@@ -64,27 +64,28 @@ impl Log {
         self.base.index + self.entries.len() as u64
     }
 
-    /// The latest snapshot, without its data.
+    /// Returns the latest snapshot, without its data.
     pub fn latest_snapshot(&self) -> &Snapshot {
         &self.snapshot
     }
 
-    /// The size of the latest snapshot, in bytes.
+    /// Returns the latest snapshot's size in bytes.
     pub fn snapshot_bytes(&self) -> u64 {
         self.snapshot_bytes
     }
 
-    /// Replaces the members. Each has the index of the entry that added it.
+    /// Records the log index at which each current member was added.
     pub fn set_joined(&mut self, joined: impl Iterator<Item = (ReplicaId, u64)>) {
         self.joined = joined.collect();
     }
 
-    /// Whether a member needs a newer snapshot than the latest one.
+    /// Returns whether a member needs a newer snapshot than the latest one.
     pub fn needs_newer_snapshot(&self) -> bool {
         self.needs_newer_snapshot.get()
     }
 
-    /// Appends durable entries. They replace all entries from the index of the first one on.
+    /// Appends persisted entries, first truncating any existing entries at or after their starting
+    /// index.
     pub fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first() else {
             return;
@@ -96,7 +97,7 @@ impl Log {
         self.entries.extend(entries.into_iter().map(copied));
     }
 
-    /// Replaces snapshot and log by a snapshot from the leader.
+    /// Replaces the entire log with a snapshot from the leader.
     pub fn install(&mut self, snapshot: Snapshot) {
         self.base = LogPosition {
             index: snapshot.get_metadata().index,
@@ -108,7 +109,7 @@ impl Log {
         self.snapshot_bytes = snapshot_bytes;
     }
 
-    /// Sets a newer snapshot of this replica, and removes the entries up to `base`.
+    /// Records a new local snapshot and discards entries up to and including `base`.
     pub fn compact(&mut self, snapshot: SnapshotMetadata, snapshot_bytes: u64, base: LogPosition) {
         let removed = base.index.saturating_sub(self.base.index);
         let count = usize::try_from(removed).unwrap_or(usize::MAX);
@@ -120,7 +121,7 @@ impl Log {
         self.needs_newer_snapshot.set(false);
     }
 
-    /// The term of the entry at `index`, if it is known.
+    /// Returns the term of the entry at `index`, if known.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         if index == self.base.index {
             return Some(self.base.term);
@@ -131,8 +132,8 @@ impl Log {
         Some(self.entry(index)?.term)
     }
 
-    /// The position up to which the log can be cut after a snapshot of `applied`. At most `entries`
-    /// and `bytes` before the snapshot are kept.
+    /// Returns how far the log can be compacted after a snapshot at `applied`, retaining at most
+    /// `entries` entries and `bytes` bytes before the snapshot.
     pub fn compaction_point(&self, applied: u64, entries: u64, bytes: u64) -> Option<LogPosition> {
         let mut index = applied;
         let mut kept_bytes = 0;
@@ -147,7 +148,7 @@ impl Log {
         Some(LogPosition { index, term })
     }
 
-    /// The size of the entries after `index`, in bytes.
+    /// Returns the total size in bytes of the entries after `index`.
     pub fn bytes_after(&self, index: u64) -> u64 {
         let first = (index + 1).max(self.first());
         (first..=self.last())
@@ -188,7 +189,7 @@ impl raft::Storage for Log {
         for index in low..high {
             let entry = self.entry(index).ok_or(StorageError::Unavailable)?;
             size = size.saturating_add(entry_size(entry));
-            // At least one entry is returned. Otherwise the log could not advance.
+            // Always return at least one entry, or an oversized entry would block replication.
             if size > max_size && !taken.is_empty() {
                 break;
             }
@@ -215,13 +216,13 @@ impl raft::Storage for Log {
         Ok(self.last())
     }
 
-    /// The latest snapshot without its data, if it suits replica `to`. The data is read from disk
-    /// when the message is sent.
+    /// Returns the latest snapshot if it's recent enough for replica `to`. The data is omitted here
+    /// and read from disk when the message is sent.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let metadata = self.snapshot.get_metadata();
-        // The receiver would ignore a snapshot that does not name it as a member. A snapshot from
-        // before the receiver was added may name a former owner of the same id. In both cases Raft
-        // must wait until a newer snapshot is taken.
+        // The receiver would ignore a snapshot that doesn't list it as a member, and one taken
+        // before it was added may list a previous replica with the same ID. Either way, Raft has to
+        // wait for a newer snapshot.
         let joined = self.joined.get(&ReplicaId(to)).copied().unwrap_or(u64::MAX);
         let includes_receiver =
             metadata.index >= joined && contains_member(metadata.get_conf_state(), ReplicaId(to));
@@ -239,13 +240,12 @@ fn without_data(mut snapshot: Snapshot) -> (Snapshot, u64) {
     (snapshot, data.len() as u64)
 }
 
-/// The size of an entry for the limits of messages and logs, in bytes.
+/// Returns the number of bytes that an entry counts toward message and log size limits.
 pub fn entry_size(entry: &Entry) -> u64 {
     ENTRY_OVERHEAD_BYTES + (entry.data.len() + entry.context.len()) as u64
 }
 
-/// Copies the data of an entry. A received entry is a part of a larger network buffer, and would
-/// keep all of it in memory.
+/// Deep-copies an entry so that it doesn't keep a much larger network buffer alive.
 fn copied(entry: Entry) -> Entry {
     Entry {
         data: Bytes::copy_from_slice(&entry.data),
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn appended_entries_replace_those_from_the_same_index_on() {
+    fn append_truncates_conflicting_entries() {
         let mut log = log();
         log.append(vec![entry(7, 3), entry(8, 3)]);
         assert_eq!(log.last(), 8);
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_has_a_position_and_names_its_receiver() {
+    fn snapshot_must_be_recent_enough_and_include_its_receiver() {
         let log = log();
         let unavailable = StorageError::SnapshotTemporarilyUnavailable;
         let taken = log
@@ -354,7 +354,7 @@ mod tests {
     #[test]
     fn snapshot_from_before_a_member_was_added_is_not_sent_to_it() {
         let mut log = log();
-        // Another replica had its id before.
+        // Replica 2 was readmitted after the snapshot, which lists its predecessor.
         log.set_joined([(ReplicaId(1), 1), (ReplicaId(2), 7)].into_iter());
         let unavailable = StorageError::SnapshotTemporarilyUnavailable;
         assert!(!log.needs_newer_snapshot());

@@ -1,25 +1,26 @@
-//! A running hash of the applied log entries, by which replicas compare their logs.
+//! A running hash of applied entries, which replicas use to compare their logs.
 //!
-//! It covers the bytes of the entries and not the registry. So it is the same in all releases.
+//! It covers the raw entries rather than the resulting registry, so it's stable across releases.
 
 use std::collections::VecDeque;
 
 use raft::eraftpb::{Entry, SnapshotMetadata};
 
-/// This many hashes are kept. A replica that is further behind is compared when it has caught up.
+/// Number of hashes to retain. A replica that lags further than this is compared once it catches
+/// up.
 const HASHES_MAX: usize = 16_384;
 
-/// For each of the last applied entries: the hash of all entries up to it.
+/// The cumulative log hash at each recently applied index.
 #[derive(Debug)]
 pub(super) struct LogHashes {
     /// The index of the last applied entry.
     applied: u64,
-    /// The hashes, newest first: the first one belongs to `applied`. There is always at least one.
+    /// Hashes in reverse log order, starting at `applied`. Never empty.
     hashes: VecDeque<u64>,
 }
 
 impl LogHashes {
-    /// Continues after the entries of a snapshot.
+    /// Resumes hashing from a snapshot.
     pub(super) fn after(snapshot: &SnapshotMetadata) -> Self {
         Self {
             applied: snapshot.index,
@@ -44,12 +45,13 @@ impl LogHashes {
         self.applied = entry.index;
     }
 
-    /// The hash of all applied entries.
+    /// Returns the hash of all applied entries.
     pub(super) fn latest(&self) -> u64 {
         self.hashes.front().copied().unwrap_or_default()
     }
 
-    /// The hash of all entries up to `index`. `None` if that entry is not applied yet, or too old.
+    /// Returns the hash of all entries up to `index`, or `None` if that index is too old or hasn't
+    /// been applied yet.
     pub(super) fn at(&self, index: u64) -> Option<u64> {
         let age = usize::try_from(self.applied.checked_sub(index)?).ok()?;
         self.hashes.get(age).copied()

@@ -1,11 +1,10 @@
-//! Passes the log lines of the `raft` crate to `tracing`.
+//! Forwards the `raft` crate's `slog` output to `tracing`.
 
 use std::fmt::{self, Write as _};
 
 use slog::{Drain, KV as _, Level, Logger, Never, OwnedKVList, Record, Serializer, o};
 
-/// A logger for the Raft library. Its "info" messages, such as votes, are logged at the debug
-/// level.
+/// Returns a logger for the `raft` crate. Its info messages, such as votes, are demoted to debug.
 pub(super) fn forward_to_tracing() -> Logger {
     Logger::root(Forward, o!())
 }
@@ -29,7 +28,7 @@ impl Drain for Forward {
     }
 }
 
-/// The message and its fields. Formatted only if the line is logged.
+/// Lazily formats a record's message and fields.
 struct Line<'a>(&'a Record<'a>);
 
 impl fmt::Display for Line<'_> {

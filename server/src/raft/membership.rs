@@ -1,8 +1,8 @@
-//! The members of a cluster with their addresses and disk ids, and the id of the cluster.
+//! Cluster membership and the cluster ID.
 //!
-//! A member is identified by its id *and* its disk id, a random number that is generated with its
-//! data directory. So a replica that returns with an empty directory does not count as the one that
-//! voted before.
+//! A member is identified by its replica ID *and* its disk ID, a random number generated when its
+//! data directory is created. This keeps a replica that restarts with an empty directory from being
+//! mistaken for the one that voted earlier.
 
 use std::collections::BTreeMap;
 
@@ -15,40 +15,40 @@ use trimtab_registry::timestamp::Timestamp;
 
 pub use crate::raft::transport::Member;
 
-/// Maximum number of voters. More make every write slower and add no safety.
+/// Maximum number of voters. Any more would slow down every write for no practical gain in safety.
 pub const VOTERS_MAX: usize = 9;
 
-/// Maximum number of members. The leader sends every entry to each of them.
+/// Maximum number of members, including learners. The leader replicates every entry to each one.
 pub const MEMBERS_MAX: usize = 32;
 
-/// Maximum length of an address in bytes: a DNS name and a port.
+/// Maximum address length, enough for a DNS name and a port.
 pub const ADDRESS_BYTES_MAX: usize = 261;
 
-/// Maximum number of remembered removed disks. A replica whose disk was forgotten is still refused,
-/// but without the reason.
+/// Number of removed disks to remember. Replicas removed earlier are still rejected, just without a
+/// specific reason.
 const REMOVED_MAX: usize = 64;
 
-/// The members according to the log: equal on all replicas that have applied the same entries.
-/// Raft's [`ConfState`] has the voters.
+/// The membership recorded in the log, which is identical on all replicas at the same applied
+/// index. Voter and learner roles are tracked separately in [`ConfState`].
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Membership {
     #[prost(btree_map = "uint64, message", tag = 1)]
     members: BTreeMap<u64, MemberEntry>,
-    /// The last [`REMOVED_MAX`] members that were removed, newest last.
+    /// The [`REMOVED_MAX`] most recently removed members, oldest first.
     #[prost(message, repeated, tag = 2)]
     removed: Vec<Removed>,
-    /// The cluster whose snapshot this one was restored from. 0 if there is none.
+    /// The ID of the cluster whose snapshot this one was restored from, or 0 if none.
     #[prost(fixed64, tag = 3)]
     restored_from: u64,
 }
 
-/// A change of members, for the history.
+/// The history record for a membership change.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Record {
-    /// The change, as text.
+    /// A human-readable description of the change.
     #[prost(string, tag = 1)]
     pub description: String,
-    /// The person or program that the client named.
+    /// The user or tool that made the change, as reported by the client.
     #[prost(string, tag = 2)]
     pub actor: String,
     #[prost(string, tag = 3)]
@@ -56,14 +56,14 @@ pub struct Record {
     /// The time of the request, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = 4)]
     pub at_ms: u64,
-    /// The proven identity of the client. Empty without TLS.
+    /// The client's authenticated identity. Empty without TLS.
     #[prost(string, tag = 5)]
     pub identity: String,
 }
 
 impl Record {
-    /// The change that was applied at `revision`. Its texts were checked before they were written
-    /// to the log.
+    /// Converts the record to a history entry at `revision`. Its fields were validated before being
+    /// written to the log.
     pub(super) fn applied_at(self, revision: Revision) -> ClusterChange {
         ClusterChange {
             revision,
@@ -78,23 +78,23 @@ impl Record {
     }
 }
 
-/// What the members say about the sender of a Raft message.
+/// The membership status of a Raft message's sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
     Member,
-    /// The sender's data directory was removed, and can never become a member again.
+    /// The sender was removed, and its data directory can never rejoin.
     Removed,
-    /// The sender is no member here, but an entry that this replica has not applied may have added
-    /// it.
+    /// The sender isn't a known member, but may have been added by an entry that hasn't been
+    /// applied here yet.
     Unknown,
 }
 
-/// Whether the members could have changed while replica `id` was away. `roles` are the last ones
-/// that it has applied. They could if the other voters have a quorum without it, which is always so
-/// for a learner.
+/// Returns whether the membership could have changed without replica `id`, given the `roles` it
+/// last applied.
 ///
-/// One other learner counts as a voter, because the replica may have stored its promotion without
-/// learning that it was committed.
+/// That's possible if the other voters form a quorum, which is always the case when `id` is a
+/// learner. One other learner is counted as a voter, because `id` may have stored that learner's
+/// promotion without learning that it committed.
 pub fn could_change_without(id: ReplicaId, roles: &ConfState) -> bool {
     let may_be_promoted = roles.learners.iter().find(|learner| **learner != id.0);
     let voters = || roles.voters.iter().chain(may_be_promoted);
@@ -122,8 +122,8 @@ struct Removed {
 }
 
 impl Membership {
-    /// The founders. They are members from the first entry on. `restored_from` is the cluster whose
-    /// snapshot they start with, or 0.
+    /// Creates the initial membership, effective from index 1. `restored_from` is the original
+    /// cluster's ID when restoring a snapshot, and 0 otherwise.
     pub fn new(initial_members: &BTreeMap<ReplicaId, Member>, restored_from: u64) -> Self {
         let mut membership = Self {
             restored_from,
@@ -135,7 +135,7 @@ impl Membership {
         membership
     }
 
-    /// The cluster whose snapshot this one was restored from. 0 if there is none.
+    /// Returns the ID of the cluster whose snapshot this one was restored from, or 0 if none.
     pub fn restored_from(&self) -> u64 {
         self.restored_from
     }
@@ -154,25 +154,27 @@ impl Membership {
         self.members.len()
     }
 
-    /// Whether there are no members. This is so on a replica that waits for its first snapshot.
+    /// Returns whether there are no members, as on a replica awaiting its first snapshot.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// Whether the member with this id has this disk.
+    /// Returns whether `id` is a member with the given disk ID.
     pub fn has(&self, id: ReplicaId, disk_id: u64) -> bool {
         self.get(id).is_some_and(|member| member.disk_id == disk_id)
     }
 
-    /// Whether a member with this disk was removed. It can never become a member again.
+    /// Returns whether `disk_id` belonged to a removed member, and so can never rejoin.
     pub fn was_removed(&self, disk_id: u64) -> bool {
         self.removed
             .iter()
             .any(|removed| removed.disk_id == disk_id)
     }
 
-    /// Classifies the sender of a Raft message. Before the first snapshot no members are known, and
-    /// every sender counts as one, because the leader could not send that snapshot otherwise.
+    /// Classifies a Raft message's sender.
+    ///
+    /// Until the first snapshot arrives, every sender is treated as a member so that the leader can
+    /// deliver it.
     pub fn sender(&self, id: ReplicaId, disk_id: u64) -> Sender {
         if self.is_empty() || self.has(id, disk_id) {
             Sender::Member
@@ -183,26 +185,26 @@ impl Membership {
         }
     }
 
-    /// Whether the member with this id was removed, and no other one has the id.
+    /// Returns whether `id` was removed and hasn't been reused.
     pub(super) fn is_former_member(&self, id: ReplicaId) -> bool {
         self.get(id).is_none() && self.removed.iter().any(|removed| removed.id == id.0)
     }
 
-    /// The address of the last removed member with this id.
+    /// Returns the address that `id` had when it was last removed.
     pub fn former_address(&self, id: ReplicaId) -> Option<&str> {
         let removed = self.removed.iter().rfind(|removed| removed.id == id.0)?;
         Some(&removed.address)
     }
 
-    /// The index of the entry that added each member.
+    /// Returns the log index at which each member was added.
     pub(super) fn since(&self) -> impl Iterator<Item = (ReplicaId, u64)> + '_ {
         self.members
             .iter()
             .map(|(id, entry)| (ReplicaId(*id), entry.since))
     }
 
-    /// Applies the entry at `index`: adds members, and removes those that Raft does not count in
-    /// `conf` any more.
+    /// Applies the membership change at `index`, inserting `added` and removing members that are no
+    /// longer in `conf`.
     pub(super) fn apply(
         &mut self,
         index: u64,
@@ -236,7 +238,7 @@ impl Membership {
         self.members.insert(id.0, MemberEntry { member, since });
     }
 
-    /// The contradiction between these members and those that Raft counts, if there is one.
+    /// Describes any invalid member or inconsistency with Raft's configuration.
     pub(super) fn violation(&self, conf: &ConfState) -> Option<String> {
         if let Some(id) = all_ids(conf).find(|id| self.get(*id).is_none()) {
             return Some(format!("replica {id} has no address"));
@@ -246,17 +248,17 @@ impl Membership {
             .keys()
             .find(|id| !contains_member(conf, ReplicaId(**id)))
         {
-            return Some(format!("replica {id} neither votes nor learns"));
+            return Some(format!("replica {id} is neither a voter nor a learner"));
         }
         self.iter()
             .find_map(|(id, member)| member_violation(id, member))
     }
 }
 
-/// The members, and which of them are voters.
+/// The cluster's members and their Raft roles.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
-    /// Addresses and disk ids.
+    /// Addresses and disk IDs.
     pub membership: Membership,
     /// Voters and learners. Each list is sorted.
     pub roles: ConfState,
@@ -264,8 +266,7 @@ pub struct Members {
 
 impl Members {
     pub(super) fn new(membership: Membership, mut roles: ConfState) -> Self {
-        // Raft returns the ids in no fixed order. They are sorted, so that equal roles compare as
-        // equal.
+        // Raft returns IDs in arbitrary order, so sort them to make comparisons meaningful.
         roles.voters.sort_unstable();
         roles.learners.sort_unstable();
         roles.voters_outgoing.sort_unstable();
@@ -277,37 +278,38 @@ impl Members {
         self.roles.learners.contains(&id.0)
     }
 
-    /// Whether `id` is one of [`Self::voters`].
+    /// Returns whether `id` is one of [`Self::voters`].
     pub fn is_voter(&self, id: ReplicaId) -> bool {
         self.roles.voters.contains(&id.0)
     }
 
-    /// The voters in ascending order. In a joint configuration, these are the incoming voters.
+    /// Returns the voters in ascending order. In a joint configuration, these are the incoming
+    /// voters.
     pub fn voters(&self) -> impl Iterator<Item = ReplicaId> + Clone + '_ {
         self.roles.voters.iter().copied().map(ReplicaId)
     }
 
-    /// Whether the Raft configuration is joint.
+    /// Returns whether Raft is in a joint configuration.
     pub fn is_joint(&self) -> bool {
         !self.roles.voters_outgoing.is_empty()
     }
 }
 
-/// Why this member is invalid, if it is.
+/// Returns the reason a member is invalid, if any.
 pub(super) fn member_violation(id: ReplicaId, member: &Member) -> Option<String> {
     if id == ReplicaId::NONE || member.disk_id == 0 {
         return Some(format!(
-            "replica {id} with data directory {:016x}: both are above 0",
+            "replica ID ({id}) and disk ID ({:016x}) must both be nonzero",
             member.disk_id
         ));
     }
 
     let length = member.address.len();
     (length == 0 || length > ADDRESS_BYTES_MAX)
-        .then(|| format!("the address of replica {id} has {length} bytes"))
+        .then(|| format!("replica {id}'s address has an invalid length ({length} bytes)"))
 }
 
-/// Whether Raft counts this replica as a voter or learner, in the old or the new configuration.
+/// Returns whether `id` is a learner, an incoming voter or an outgoing voter in `conf`.
 pub(super) fn contains_member(conf: &ConfState, id: ReplicaId) -> bool {
     all_ids(conf).any(|member_id| member_id == id)
 }
@@ -317,7 +319,7 @@ fn all_ids(conf: &ConfState) -> impl Iterator<Item = ReplicaId> + '_ {
     lists.into_iter().flatten().copied().map(ReplicaId)
 }
 
-/// Why Raft would panic if it started with these members.
+/// Describes any problem with `conf` that would make Raft panic.
 pub(super) fn conf_state_violation(conf: &ConfState) -> Option<&'static str> {
     let lists = [
         &conf.voters,
@@ -330,16 +332,16 @@ pub(super) fn conf_state_violation(conf: &ConfState) -> Option<&'static str> {
         ids.sort_unstable();
         ids.dedup();
         if ids.len() != list.len() || ids.first() == Some(&0) {
-            return Some("names each member once in a role, by an id above 0");
+            return Some("member IDs must be nonzero and appear only once per role");
         }
     }
 
     let overlap = |list: &[u64], other: &[u64]| list.iter().any(|id| other.contains(id));
     if conf.voters.is_empty() {
-        return Some("names at least one voter");
+        return Some("there must be at least one voter");
     }
     if overlap(&conf.learners, &conf.voters) || overlap(&conf.learners, &conf.voters_outgoing) {
-        return Some("names no replica as both voter and learner");
+        return Some("a replica cannot be both a voter and a learner");
     }
 
     let all_leave = conf
@@ -347,16 +349,16 @@ pub(super) fn conf_state_violation(conf: &ConfState) -> Option<&'static str> {
         .iter()
         .all(|id| conf.voters_outgoing.contains(id));
     if overlap(&conf.learners_next, &conf.voters) || !all_leave {
-        return Some("lets only voters that leave become learners");
+        return Some("only outgoing voters can become learners");
     }
     if conf.auto_leave && conf.voters_outgoing.is_empty() {
-        return Some("is only left when it is between two sets of voters");
+        return Some("auto_leave requires a joint configuration");
     }
     None
 }
 
-/// The id of the cluster: a hash (XXH3-64) of the founders' ids and disk ids. Never 0. Disk ids are
-/// random, so no two clusters have the same id.
+/// Returns the cluster ID, a nonzero XXH3-64 hash of the initial members' replica and disk IDs.
+/// Disk IDs are random, which makes it unique.
 pub fn cluster_id(initial_members: &BTreeMap<ReplicaId, Member>) -> u64 {
     let mut bytes = Vec::with_capacity(initial_members.len() * 16);
     for (id, member) in initial_members {
@@ -389,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn members_could_change_without_a_replica_that_no_quorum_needs() {
+    fn membership_can_change_without_a_replica_if_the_rest_have_a_quorum() {
         let without_1 =
             |voters, learners| could_change_without(ReplicaId(1), &conf(voters, learners));
         assert!(without_1(&[1, 2, 3], &[]));
@@ -402,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_id_depends_only_on_the_founders_ids_and_disks() {
+    fn cluster_id_depends_only_on_initial_replica_and_disk_ids() {
         let of = |list: &[(u64, u64)]| cluster_id(&initial_members(list));
         let one = of(&[(1, 7), (2, 8)]);
         assert_eq!(one, of(&[(2, 8), (1, 7)]));
@@ -456,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn members_without_address_or_role_are_refused() {
+    fn members_without_address_or_role_are_rejected() {
         let membership = Membership::new(&initial_members(&[(1, 11), (2, 12)]), 0);
         assert_eq!(membership.violation(&conf(&[1], &[2])), None);
         assert!(membership.violation(&conf(&[1], &[])).is_some());
@@ -466,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_roles_are_refused() {
+    fn invalid_roles_are_rejected() {
         let joint = |change: fn(&mut ConfState)| {
             let mut conf = conf(&[1, 2, 3], &[5]);
             conf.voters_outgoing = vec![1, 2, 4];

@@ -1,4 +1,4 @@
-//! Checks the Raft messages of other replicas: the `raft` crate panics on unknown enum values,
+//! Validates Raft messages from peers, since the `raft` crate panics on unknown enum values,
 //! missing entries and gaps.
 
 use bytes::Bytes;
@@ -11,14 +11,15 @@ use super::membership::{conf_state_violation, contains_member};
 use crate::raft::conf_change::ConfChangeEntry;
 use crate::raft::storage::recovery::PersistedState;
 
-/// Maximum number of entries in one message. Senders limit the bytes. This limit bounds the memory
-/// that a faulty sender can use.
+/// Maximum number of entries per message. Senders already limit messages by size, so this only
+/// bounds the memory that a faulty sender can consume.
 const ENTRIES_PER_MESSAGE_MAX: usize = 1 << 16;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
     #[error(
-        "the message is for replica {found} of cluster {found_cluster:016x}, this is replica {expected} of cluster {expected_cluster:016x}; check which addresses the replicas were started with"
+        "the message is for replica {found} of cluster {found_cluster:016x}, but this is replica \
+         {expected} of cluster {expected_cluster:016x}; check the replicas' configured addresses"
     )]
     Misdirected {
         found: ReplicaId,
@@ -27,7 +28,9 @@ pub enum MessageError {
         expected_cluster: u64,
     },
     #[error(
-        "the message is for replica {id} with data directory {found:016x}, this one has {expected:016x}; if its directory was lost, start it with an empty one, and run `trimtab cluster readmit {id}`"
+        "the message is for replica {id} with disk ID {found:016x}, but this replica's is \
+         {expected:016x}; if its data directory was lost, restart it with an empty one and run \
+         `trimtab cluster readmit {id}`"
     )]
     DiskMismatch {
         id: ReplicaId,
@@ -35,16 +38,17 @@ pub enum MessageError {
         expected: u64,
     },
     #[error(
-        "replica {from} is not another member of this cluster, as far as this replica and the members that it knows can tell"
+        "replica {from} is not a known peer in this cluster"
     )]
     NotAMember { from: ReplicaId },
     #[error(
-        "replica {from} is known with another data directory than {disk_id:016x}; if its directory was lost, start it with an empty one, and run `trimtab cluster readmit {from}`"
+        "replica {from} has an unexpected disk ID ({disk_id:016x}); if its data directory was \
+         lost, restart it with an empty one and run `trimtab cluster readmit {from}`"
     )]
     SenderDiskMismatch { from: ReplicaId, disk_id: u64 },
-    #[error("message type {found} is not one that replicas send each other")]
+    #[error("message type {found} is not allowed between replicas")]
     Kind { found: i32 },
-    #[error("entry {index} has type {found}, which this version does not know")]
+    #[error("entry {index} has unsupported type {found}")]
     EntryKind { index: u64, found: i32 },
     #[error("entry {index}: {reason}")]
     Change { index: u64, reason: String },
@@ -56,7 +60,7 @@ pub enum MessageError {
     },
 }
 
-/// Decodes a message of a peer, and checks it.
+/// Decodes and validates a peer's message.
 pub fn decode(bytes: Bytes) -> Result<Message, MessageError> {
     let message = Message::decode(bytes).map_err(|error| MessageError::Malformed {
         kind: "a message",
@@ -67,14 +71,14 @@ pub fn decode(bytes: Bytes) -> Result<Message, MessageError> {
     Ok(message)
 }
 
-/// Checks a message of a peer.
+/// Validates a peer's message.
 pub fn check(message: &Message) -> Result<(), MessageError> {
     let kind = peer_kind(message.msg_type)?;
     check_shape(kind, message)?;
     message.entries.iter().try_for_each(check_entry)
 }
 
-/// Checks that a stored or received entry has a form that a replica can apply.
+/// Checks that a stored or received entry is well formed.
 fn check_entry(entry: &Entry) -> Result<(), MessageError> {
     let index = entry.index;
     match EntryType::try_from(entry.entry_type) {
@@ -86,8 +90,7 @@ fn check_entry(entry: &Entry) -> Result<(), MessageError> {
                 reason: error.to_string(),
             }),
         },
-        // No release writes Raft's older form of a change of members, so it is refused like an
-        // unknown type.
+        // No release writes the legacy `ConfChange` format, so treat it as an unknown type.
         Ok(EntryType::EntryConfChange) | Err(_) => Err(MessageError::EntryKind {
             index,
             found: entry.entry_type,
@@ -95,13 +98,13 @@ fn check_entry(entry: &Entry) -> Result<(), MessageError> {
     }
 }
 
-/// Checks the entries of a log that was read from disk.
+/// Validates log entries loaded from disk.
 pub fn check_entries(saved: &PersistedState) -> Result<(), MessageError> {
     saved.entries.iter().try_for_each(check_entry)
 }
 
-/// The type of a message between replicas. The refused types are local to a replica. That includes
-/// the request to transfer the leadership, because only the leader starts a transfer.
+/// Parses a message type, rejecting those that are local to a replica. `MsgTransferLeader` counts
+/// as local because only the leader initiates transfers.
 fn peer_kind(found: i32) -> Result<MessageType, MessageError> {
     match MessageType::try_from(found) {
         Err(_)
@@ -123,9 +126,9 @@ fn check_shape(kind: MessageType, message: &Message) -> Result<(), MessageError>
         MessageType::MsgAppend => append_violation(message),
         MessageType::MsgSnapshot => snapshot_violation(message),
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
-            (message.entries.len() != 1).then(|| "it carries one entry, the read's id".to_owned())
+            (message.entries.len() != 1).then(|| "expected exactly one entry containing the read ID".to_owned())
         }
-        _ => (!message.entries.is_empty()).then(|| "it carries no entries".to_owned()),
+        _ => (!message.entries.is_empty()).then(|| "expected no entries".to_owned()),
     };
 
     match violation.or_else(|| term_violation(kind, message)) {
@@ -138,28 +141,28 @@ fn check_shape(kind: MessageType, message: &Message) -> Result<(), MessageError>
     }
 }
 
-/// Proposals and read requests have no term. All other messages have one.
+/// Checks that the term is unset on proposals and read requests, and set on everything else.
 fn term_violation(kind: MessageType, message: &Message) -> Option<String> {
     let needs_term = !matches!(kind, MessageType::MsgPropose | MessageType::MsgReadIndex);
     let has_term = message.term != 0;
-    (has_term != needs_term).then(|| format!("it cannot have term {}", message.term))
+    (has_term != needs_term).then(|| format!("unexpected term {}", message.term))
 }
 
-/// Checks that all replicas can apply the commands of a proposal. A committed entry that cannot be
-/// decoded would stop all of them.
+/// Checks that a proposal's commands can be decoded, since committing one that can't would stop
+/// every replica.
 fn proposal_violation(message: &Message) -> Option<String> {
     if !(1..=ENTRIES_PER_MESSAGE_MAX).contains(&message.entries.len()) {
-        return Some(format!("it carries {} commands", message.entries.len()));
+        return Some(format!("invalid batch size ({} commands)", message.entries.len()));
     }
 
     message.entries.iter().find_map(|entry| {
         if entry.entry_type != EntryType::EntryNormal as i32
             || ProposalId::from_bytes(&entry.context).is_none()
         {
-            return Some("it carries commands with their ids".to_owned());
+            return Some("entries must be commands with proposal IDs".to_owned());
         }
         if entry.data.len() > COMMAND_BYTES_MAX {
-            return Some(format!("a command has {} bytes", entry.data.len()));
+            return Some(format!("command too large ({} bytes)", entry.data.len()));
         }
         decode_command(&entry.data)
             .err()
@@ -170,7 +173,7 @@ fn proposal_violation(message: &Message) -> Option<String> {
 fn append_violation(message: &Message) -> Option<String> {
     if message.entries.len() > ENTRIES_PER_MESSAGE_MAX {
         return Some(format!(
-            "{} entries are more than {ENTRIES_PER_MESSAGE_MAX}",
+            "too many entries ({}, limit {ENTRIES_PER_MESSAGE_MAX})",
             message.entries.len()
         ));
     }
@@ -183,7 +186,8 @@ fn append_violation(message: &Message) -> Option<String> {
         }
         if entry.term < previous_term || entry.term > message.term {
             return Some(format!(
-                "entry {} has term {}, the one before {}, the message {}",
+                "entry {} has term {}, but must be between the previous entry's ({}) and the \
+                 message's ({})",
                 entry.index, entry.term, previous_term, message.term
             ));
         }
@@ -195,23 +199,23 @@ fn append_violation(message: &Message) -> Option<String> {
 
 fn snapshot_violation(message: &Message) -> Option<String> {
     let Some(metadata) = message.snapshot.as_ref().and_then(|s| s.metadata.as_ref()) else {
-        return Some("it carries a snapshot with its metadata".to_owned());
+        return Some("missing snapshot metadata".to_owned());
     };
     if metadata.index == 0 || metadata.term == 0 || metadata.term > message.term {
         return Some(format!(
-            "a snapshot of entry {} in term {} cannot come in term {}",
+            "a snapshot at index {} and term {} is invalid in term {}",
             metadata.index, metadata.term, message.term
         ));
     }
 
     let Some(members) = metadata.conf_state.as_ref() else {
-        return Some("the snapshot names its members".to_owned());
+        return Some("missing membership".to_owned());
     };
     if let Some(violation) = conf_state_violation(members) {
-        return Some(format!("the snapshot {violation}"));
+        return Some(format!("invalid membership: {violation}"));
     }
     (!contains_member(members, ReplicaId(message.to)))
-        .then(|| "the snapshot names its receiver".to_owned())
+        .then(|| "the membership does not include the receiver".to_owned())
 }
 
 fn kind_name(kind: MessageType) -> &'static str {
@@ -220,7 +224,7 @@ fn kind_name(kind: MessageType) -> &'static str {
         MessageType::MsgAppend => "an append",
         MessageType::MsgSnapshot => "a snapshot",
         MessageType::MsgReadIndex => "a read request",
-        MessageType::MsgReadIndexResp => "an answer to a read",
+        MessageType::MsgReadIndexResp => "a read response",
         _ => "a message",
     }
 }

@@ -1,12 +1,12 @@
-//! The Raft node and the registry, without I/O, clock or threads.
+//! The sans-I/O core of a replica: a Raft node and the registry, with no clock or threads.
 //!
-//! The caller repeats these steps:
+//! The driver runs this loop:
 //!
-//! 1. Pass inputs.
-//! 2. While [`Replica::next_batch`] returns a batch: send its first messages, make its save
-//!    durable, send the other messages, and call [`Replica::saved`].
+//! 1. Feed in messages, proposals and ticks.
+//! 2. For each batch from [`Replica::next_batch`], send `messages`, persist `save`, send
+//!    `messages_after_save` and call [`Replica::saved`].
 //!
-//! Between a batch and `saved` no input may be passed.
+//! No input is allowed between taking a batch and calling `saved`.
 
 use std::sync::Arc;
 
@@ -34,16 +34,17 @@ use crate::raft::ready::{
 };
 use crate::raft::storage::recovery::PersistedState;
 
-/// A snapshot is taken when the log since the last one has this size, in bytes, whatever the number
-/// of entries. It bounds memory, disk use and the time of a restart.
+/// Log growth that forces a snapshot regardless of entry count. Bounds memory use, disk use and
+/// restart time.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
-/// Entries kept before a snapshot, in bytes, whatever their number.
+/// Maximum total size of the entries retained before a snapshot.
 const TRAILING_BYTES_MAX: u64 = 16 << 20;
 
-/// A message whose term is further ahead of this replica's term than this is refused. No cluster
-/// has so many elections. Without this bound, one message could use up all terms, and no replica
-/// could start an election again.
+/// How far a message's term can be ahead of the local term.
+///
+/// No real cluster holds this many elections. Without a bound, a single message could exhaust the
+/// term space and prevent all future elections.
 const TERM_STEP_MAX: u64 = 1 << 32;
 
 mod apply;
@@ -61,7 +62,7 @@ use follower_progress::FollowerProgress;
 pub(super) use snapshots::read_message;
 use snapshots::{SNAPSHOT_TICKS, read_snapshot};
 
-/// One replica: the Raft node, its log, and the registry and members that the log produces.
+/// A Raft node, its log, and the registry and membership derived from that log.
 pub struct Replica {
     node: RawNode<Log>,
     disk_id: u64,
@@ -71,35 +72,37 @@ pub struct Replica {
     log_hashes: LogHashes,
     divergence: Divergence,
     follower_progress: FollowerProgress,
-    /// When messages from the other members arrived last.
+    /// When each peer was last heard from.
     peer_activity: PeerActivity,
     snapshot_count: u64,
     trailing_entries: u64,
     local_progress: LocalProgress,
-    /// The newest hard state. A new commit index alone usually causes no write, so the commit index
-    /// on disk may lag. But every write of entries includes the hard state. A replica that restarts
-    /// with a change of members in its log must know that the change before it was committed.
-    /// Otherwise it would count votes by outdated members.
+    /// The latest hard state.
+    ///
+    /// A commit index change alone usually doesn't trigger a write, so the copy on disk may lag.
+    /// It's always written along with new entries, though, because a replica that restarts with a
+    /// membership change in its log must know that the previous one committed. It would otherwise
+    /// count votes against an outdated configuration.
     hard_state: HardState,
-    /// The commit index that is on disk.
+    /// The persisted commit index.
     saved_commit: u64,
-    /// Messages that may contain a committed change of members. They wait until its commit index is
-    /// on disk.
+    /// Messages that could announce a membership change's commit, held back until the commit index
+    /// is persisted.
     messages_awaiting_commit: Vec<Message>,
-    /// Whether the next batch must write the commit index, because a change of members was
-    /// committed after the last write.
+    /// Whether the next batch must persist the commit index because a membership change has
+    /// committed since the last write.
     must_save_commit: bool,
-    /// A change of members that this leader has applied, and that a majority may not know of yet.
+    /// A membership change that this leader has applied but a majority may not know about yet.
     unconfirmed_change: Option<UnconfirmedChange>,
-    /// Set from the end of the leader's process until another leader is known.
+    /// Set while a fast election is replacing a leader whose process exited.
     fast_election: Option<FastElection>,
-    /// The last term in which this replica knew a leader, or the term in which it started.
+    /// The last term with a known leader, initialized to the term at startup.
     last_term_with_leader: u64,
-    /// The batch that the caller is saving. `None` between rounds.
+    /// The batch currently being persisted, if any.
     round: Option<Round>,
-    /// The decoded content of the last snapshot message, until Raft installs or ignores it.
+    /// The decoded state from the last snapshot message, held until Raft installs or ignores it.
     received_snapshot: Option<State>,
-    /// The role at the end of the last round, to detect a change.
+    /// The role at the end of the last round, used to detect changes.
     role_state: RoleState,
     log_bytes_since_snapshot: u64,
     /// Ticks until any new entry is enough to trigger a snapshot.
@@ -114,8 +117,8 @@ struct Round {
 }
 
 impl Replica {
-    /// Creates a replica from its restored state. Committed entries after the snapshot are applied
-    /// in its first rounds.
+    /// Creates a replica from persisted state. Committed entries after the snapshot are applied
+    /// during the first few rounds.
     pub fn new(config: &ReplicaConfig, restored: PersistedState) -> Result<Self, FatalError> {
         let index = restored.snapshot.get_metadata().index;
         let unusable = |error: EntryError| FatalError::Snapshot {
@@ -174,7 +177,7 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Advances Raft's time by one tick.
+    /// Advances Raft's logical clock by one tick.
     pub fn tick(&mut self) {
         self.peer_activity.tick();
         self.node.tick();
@@ -186,10 +189,11 @@ impl Replica {
         self.tick_follower_progress();
     }
 
-    /// A long election timeout gives a silent leader more time. A replica that knows no leader,
-    /// such as after its start, has no reason to wait that long. So it gets additional ticks, and
-    /// starts an election about as soon as it does with the default timeout. Votes on slow disks
-    /// need more time, so each term without a leader halves the speed.
+    /// Adds extra ticks while there's no known leader.
+    ///
+    /// A long election timeout is meant to tolerate a stalled leader. With no leader at all, as on
+    /// startup, an election should begin about as soon as it would with the default timeout. The
+    /// speedup is halved for each leaderless term, because voting takes longer on slow disks.
     fn accelerate_election(&mut self) {
         if self.node.raft.leader_id != INVALID_ID {
             self.last_term_with_leader = self.term();
@@ -197,11 +201,11 @@ impl Replica {
 
         let leaderless_terms = self.term().saturating_sub(self.last_term_with_leader);
         let full_speed = self.node.raft.election_timeout() / ticks_in(DEFAULT_ELECTION_TIMEOUT);
-        // A shift by the width of the type or more would overflow.
+        // Clamp the shift amount to avoid overflow.
         let halvings = leaderless_terms.min(u64::from(usize::BITS - 1));
         let speed = full_speed >> halvings;
 
-        // The caller has passed the first tick already.
+        // Start at 1 because `tick` has already ticked once.
         for _ in 1..speed {
             if self.node.raft.leader_id == INVALID_ID {
                 self.node.tick();
@@ -211,27 +215,28 @@ impl Replica {
 
     /// Starts an election without waiting for the election timeout.
     pub fn campaign(&mut self) {
-        // Raft may refuse to start an election. That is no failure: the replica tries again after
-        // its election timeout.
+        // If Raft declines to campaign, the replica tries again after its election timeout.
         if let Err(error) = self.node.campaign() {
-            tracing::debug!(%error, "campaign refused");
+            tracing::debug!(%error, "failed to start an election");
         }
     }
 
-    /// Fixes the number of ticks without a leader after which this replica starts an election,
-    /// until Raft chooses another one. Simulations need it, because they must repeat from a seed.
+    /// Overrides the randomized election timeout until Raft next resets it, so that simulations are
+    /// reproducible from a seed.
     #[doc(hidden)]
     pub fn set_election_timeout(&mut self, ticks: usize) {
         self.node.raft.set_randomized_election_timeout(ticks);
     }
 
-    /// Takes a peer's message, checked by [`super::message::check`]. `disk_id` is the disk of the
-    /// sender. Messages of unknown replicas are accepted: the sender may have become a member, and
-    /// leader, while this replica was away. [`super::handle::sender`] has checked that.
+    /// Processes a peer's message, which must have passed [`super::message::check`].
+    ///
+    /// `disk_id` is the sender's disk ID. Unknown senders are accepted, since one may have joined
+    /// and become the leader while this replica was down. They are verified beforehand by
+    /// [`super::handle::sender`].
     ///
     /// # Errors
     ///
-    /// When the message is refused, or proves that this replica must stop.
+    /// Returns an error if the message is rejected or reveals that this replica must stop.
     pub fn step(&mut self, disk_id: u64, mut message: Message) -> Result<(), StepError> {
         self.check_sender(disk_id, &message)?;
         if !self.compare_logs(&message)? {
@@ -241,15 +246,14 @@ impl Replica {
         match message.get_msg_type() {
             MessageType::MsgHeartbeat if message.commit > self.last_index() => {
                 self.check_acknowledged(&message)?;
-                // Raft would panic at a commit index beyond its log, so the heartbeat commits
-                // nothing new.
+                // Raft panics on a commit index beyond the end of its log, so keep the current one.
                 message.commit = self.commit();
             }
-            // A former leader drops a forwarded proposal. Raft would pass it on to the next leader,
-            // but a proposal has no effect in a later term.
+            // Drop proposals forwarded to a former leader. Raft would relay them to the new leader,
+            // but they have no effect in a later term.
             MessageType::MsgPropose if self.role() != Role::Leader => return Ok(()),
-            // The snapshot is decoded before Raft sees it. Otherwise an unreadable snapshot would
-            // be saved, and would replace the readable one on disk.
+            // Decode the snapshot before Raft sees it, so that a corrupt one can't replace the good
+            // one on disk.
             MessageType::MsgSnapshot => self.received_snapshot = Some(read_message(&message)?),
             _ => {}
         }
@@ -257,13 +261,12 @@ impl Replica {
         Ok(())
     }
 
-    /// Checks whether a heartbeat with a commit index beyond this log proves that entries were
-    /// lost.
+    /// Checks for data loss when a heartbeat's commit index is beyond the end of the local log.
     ///
-    /// A leader never sends a commit index above what the follower has acknowledged. So such a
-    /// heartbeat means that the disk has lost acknowledged entries. The loss is fatal only if the
-    /// heartbeat comes from the leader that this replica follows. After a start the replica follows
-    /// no leader, so the first heartbeat passes and the second one stops the replica.
+    /// A leader never sends a commit index above what the follower has acknowledged, so such a
+    /// heartbeat means that acknowledged entries were lost. This is only fatal if the sender is the
+    /// leader that this replica follows. A freshly started replica has no leader yet, so it stops
+    /// on the second heartbeat.
     fn check_acknowledged(&self, heartbeat: &Message) -> Result<(), FatalError> {
         let leader = (self.node.raft.leader_id, self.term());
         if (heartbeat.from, heartbeat.term) != leader {
@@ -281,7 +284,7 @@ impl Replica {
         }
     }
 
-    /// Refuses a message with an impossible sender or term, and records that a member is active.
+    /// Rejects messages with an invalid sender or term, and records the sender's activity.
     fn check_sender(&mut self, disk_id: u64, message: &Message) -> Result<(), MessageError> {
         let from = ReplicaId(message.from);
         if from == ReplicaId::NONE || from == self.id() {
@@ -299,36 +302,36 @@ impl Replica {
             });
         }
 
-        // The disk id is compared here and not only on arrival, because the members may change
-        // while a message waits in the queue. A message of the former owner of an id must not count
-        // for the next owner.
+        // Recheck the disk ID, since membership can change while a message is queued. A removed
+        // replica's message must not be attributed to a successor with the same ID.
         let Some(member) = self.membership().get(from) else {
-            // The sender may have been added while this replica was away.
+            // The sender may have been added while this replica was down.
             return Ok(());
         };
         let kind = message.get_msg_type();
         if member.disk_id != disk_id {
-            // A leader or candidate may have replaced the known member while this replica was away.
+            // A leader or candidate may have replaced the known member while this replica was down.
             if is_accepted_from_any_sender(kind) {
                 return Ok(());
             }
             return Err(MessageError::SenderDiskMismatch { from, disk_id });
         }
 
-        // A request for a vote does not make its sender active. The sender has no leader, perhaps
-        // because it can send messages but receives none.
+        // Vote requests don't count as activity. Their sender has no leader, possibly because it
+        // can send messages but not receive them.
         if !is_vote_request(kind) {
             self.peer_activity.received_from(from);
         }
         Ok(())
     }
 
-    /// Proposes encoded commands in one message: a leader to its followers, a follower to the
-    /// leader. The message to the leader may be lost.
+    /// Proposes encoded commands as a single message. A follower forwards the message to the
+    /// leader, with no guarantee of delivery.
     ///
     /// # Errors
     ///
-    /// When no leader is known, or too many bytes are uncommitted. Then no command was taken.
+    /// Drops all of the commands if there's no leader, a leadership transfer is in progress, or too
+    /// much data is uncommitted.
     pub fn propose(&mut self, commands: Vec<(ProposalId, Bytes)>) -> Result<(), ProposalDropped> {
         if commands.is_empty() {
             return Ok(());
@@ -353,17 +356,17 @@ impl Replica {
         self.node.step(message).map_err(|_| ProposalDropped::Full)
     }
 
-    /// Requests the index that a linearizable read must wait for. Raft may drop the request
-    /// silently: repeat it with the same id.
+    /// Requests the index that a linearizable read must wait for. Raft may silently drop the
+    /// request, so retry with the same ID.
     pub fn read_index(&mut self, read: u64) {
-        // The request names this process, because the answer to a read of an earlier process may
-        // still arrive with the same number. That answer would miss the entries committed since.
+        // Include the incarnation, because a response meant for a previous process could still
+        // arrive with the same read ID and a stale index.
         let context = [self.incarnation, read].map(u64::to_le_bytes);
         self.node.read_index(context.concat());
     }
 
-    /// Decodes the number of a read from the context that [`Replica::read_index`] gave it. `None`
-    /// if another process requested the read.
+    /// Extracts the read ID from a [`Replica::read_index`] context, or returns `None` if another
+    /// process issued the read.
     fn local_read_id(&self, context: &[u8]) -> Option<u64> {
         let (incarnation, read) = context.split_first_chunk()?;
         if u64::from_le_bytes(*incarnation) != self.incarnation {
@@ -372,7 +375,7 @@ impl Replica {
         read.try_into().ok().map(u64::from_le_bytes)
     }
 
-    /// Whether a request for a read index can be answered now.
+    /// Returns whether Raft can currently serve a read index request.
     pub fn can_read(&self) -> bool {
         match self.role() {
             Role::Leader => self.node.raft.commit_to_current_term(),
@@ -395,8 +398,8 @@ impl Replica {
         self.node.report_snapshot(peer.0, status);
     }
 
-    /// The message by which a leader that must stop makes its successor start an election at once.
-    /// `None` if this replica does not lead or has no successor.
+    /// Returns a `MsgTimeoutNow` that makes the chosen successor campaign immediately, or `None` if
+    /// this replica isn't the leader or has no successor.
     pub fn timeout_now(&self) -> Option<Message> {
         if self.role() != Role::Leader {
             return None;
@@ -410,7 +413,7 @@ impl Replica {
         Some(message)
     }
 
-    /// The registry after the last applied entry.
+    /// Returns the registry as of the last applied entry.
     pub fn registry(&self) -> &Registry {
         &self.registry
     }
@@ -427,11 +430,11 @@ impl Replica {
         self.node.raft.term
     }
 
-    /// The id of the current leader, which may be this replica. 0 if none is known.
+    /// Returns the current leader, which may be this replica, or `ReplicaId::NONE` if unknown.
     pub fn leader_id(&self) -> ReplicaId {
         let leader = ReplicaId(self.node.raft.leader_id);
-        // Raft makes a voter forget a silent leader when the voter starts an election. A learner
-        // starts none and would keep the leader for ever, so the leader's activity decides there.
+        // A voter forgets an unresponsive leader when it campaigns. Learners never campaign, so
+        // they have to check the leader's recent activity instead.
         let is_kept_current = self.node.raft.promotable() || leader == self.id();
         if is_kept_current || self.peer_activity.is_active(leader) {
             leader
@@ -440,7 +443,7 @@ impl Replica {
         }
     }
 
-    /// The members that answered this leader recently. Empty if this replica does not lead.
+    /// Returns the members that recently responded to this leader. Empty on other replicas.
     pub fn followers(&self) -> Vec<ReplicaId> {
         if self.role() != Role::Leader {
             return Vec::new();
@@ -453,7 +456,7 @@ impl Replica {
             .collect()
     }
 
-    /// The last index known to be committed.
+    /// Returns the highest index known to be committed.
     pub fn commit(&self) -> u64 {
         self.node.raft.raft_log.committed
     }
@@ -466,29 +469,31 @@ impl Replica {
         self.node.raft.raft_log.last_index()
     }
 
-    /// The last index in the latest snapshot.
+    /// Returns the last index covered by the latest snapshot.
     pub fn snapshot_index(&self) -> u64 {
         self.node.store().latest_snapshot().get_metadata().index
     }
 
-    /// The size of the latest snapshot.
+    /// Returns the latest snapshot's size in bytes.
     pub fn snapshot_bytes(&self) -> u64 {
         self.node.store().snapshot_bytes()
     }
 
-    /// Whether this replica leads and has applied an entry of its own term. Then it has applied
-    /// everything that was committed before.
+    /// Returns whether this replica is the leader and has applied an entry from its own term, and
+    /// therefore everything committed in earlier terms.
     pub fn is_caught_up_leader(&self) -> bool {
         self.role() == Role::Leader && self.registry.applied().term == self.term()
     }
 }
 
-/// Whether a message of this type counts by its term and log, from any sender: messages of a leader
-/// and requests for votes. Answers count only from known members.
+/// Returns whether this message type is accepted regardless of the sender's disk ID.
 ///
-/// A vote names the candidate's id. So one term may have two votes for two replicas that had the
-/// same id one after the other. The first of them lacks the entry that added the second. That entry
-/// is committed when the second asks for votes, so the first cannot win.
+/// Leader messages and vote requests are validated by their term and log, whereas responses must
+/// come from known members.
+///
+/// Because a vote only records the candidate's ID, a replica could vote for two successive holders
+/// of one ID in the same term. This is safe: the earlier holder is missing the committed entry that
+/// added the later one, so it can't win.
 pub fn is_accepted_from_any_sender(kind: MessageType) -> bool {
     matches!(
         kind,
@@ -503,7 +508,7 @@ fn is_vote_request(kind: MessageType) -> bool {
     )
 }
 
-/// The values that [`Effects::role_changed`] compares.
+/// The fields that set [`Effects::role_changed`] when they change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct RoleState {
     role: Role,

@@ -12,7 +12,7 @@ use trimtab_registry::state::Registry;
 
 use crate::raft::membership::ADDRESS_BYTES_MAX;
 
-/// How long a detected message counts. Members repeat theirs at least once a second.
+/// How long a misdirected message is remembered. Members resend at least once a second.
 const RECENT_WINDOW: Duration = Duration::from_secs(60);
 
 /// A member of another cluster that sends Raft messages to this replica.
@@ -21,13 +21,13 @@ pub struct OtherMember {
     pub id: ReplicaId,
     pub cluster_id: u64,
     pub address: String,
-    /// The id of this replica in that cluster.
+    /// This replica's ID in the other cluster.
     pub receiver: ReplicaId,
 }
 
 impl OtherMember {
-    /// The sender of a message. `None` if its address is missing or invalid. The address becomes
-    /// part of commands that operators copy.
+    /// Returns a message's sender, or `None` if its address is missing or invalid. Validation is
+    /// strict because the address appears in commands that operators copy and paste.
     pub fn from_request(request: &RaftRequest) -> Option<Self> {
         let address = request.from_address.as_str();
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".:-_[]".contains(c);
@@ -44,7 +44,7 @@ impl OtherMember {
     }
 }
 
-/// The latest messages for other clusters.
+/// The most recent evidence of other clusters.
 #[derive(Debug, Default)]
 pub struct OtherClusters {
     member: watch::Sender<Option<(OtherMember, Instant)>>,
@@ -59,16 +59,16 @@ pub(crate) struct OtherPeer {
     pub(crate) cluster_id: u64,
 }
 
-/// A request of an instance for another cluster.
+/// An instance request that was addressed to another cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct OtherRequest {
     pub(crate) cluster_id: u64,
-    /// The identity and address of the client. They are kept because a client can invent the
-    /// cluster id.
+    /// The client's identity and address, recorded because the cluster ID could be forged.
     pub(crate) client: String,
 }
 
-/// Whether an operator has changed a route. Then the registry was not created by mistake.
+/// Returns whether an operator has changed a route, which implies that the registry wasn't created
+/// by accident.
 pub fn is_in_use(registry: &Registry) -> bool {
     let is_automatic = |kind| matches!(kind, ChangeKind::Created | ChangeKind::Recovered { .. });
     let mut changes = registry.services().flat_map(Service::history);
@@ -76,23 +76,23 @@ pub fn is_in_use(registry: &Registry) -> bool {
 }
 
 impl OtherClusters {
-    /// A member of another cluster sent Raft messages here.
+    /// Records a Raft message from another cluster's member.
     pub fn record_member(&self, member: OtherMember) {
         self.member.send_replace(Some((member, Instant::now())));
     }
 
-    /// An instance sent a request here for another cluster.
+    /// Records an instance request addressed to another cluster.
     pub fn record_request(&self, cluster_id: u64, client: String) {
         let request = OtherRequest { cluster_id, client };
         self.request.send_replace(Some((request, Instant::now())));
     }
 
-    /// Changes with each message of a member of another cluster.
+    /// Returns a receiver that's notified of every message from another cluster's member.
     pub(crate) fn members(&self) -> watch::Receiver<Option<(OtherMember, Instant)>> {
         self.member.subscribe()
     }
 
-    /// Sets the configured peer that belongs to another cluster. Returns the earlier one.
+    /// Sets the configured peer that belongs to another cluster, returning the previous value.
     pub(crate) fn replace_peer(&self, peer: Option<OtherPeer>) -> Option<OtherPeer> {
         self.peer.send_replace(peer)
     }
@@ -101,12 +101,12 @@ impl OtherClusters {
         self.peer.borrow().clone()
     }
 
-    /// The member of another cluster that sent a message last, within [`RECENT_WINDOW`].
+    /// Returns the last member of another cluster to make contact within [`RECENT_WINDOW`].
     pub(crate) fn recent_member(&self) -> Option<OtherMember> {
         recent(&self.member)
     }
 
-    /// The last request for another cluster, within [`RECENT_WINDOW`].
+    /// Returns the last request for another cluster received within [`RECENT_WINDOW`].
     pub(crate) fn recent_request(&self) -> Option<OtherRequest> {
         recent(&self.request)
     }

@@ -4,22 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use trimtab_registry::replica::ReplicaId;
 
-/// When the last message from each member arrived.
+/// Tracks when each member was last heard from.
 #[derive(Debug)]
 pub(super) struct PeerActivity {
-    /// The number of ticks since the start.
+    /// Ticks since startup.
     now: u64,
-    /// Ticks without a message after which a member counts as inactive.
+    /// Ticks without a message before a member is considered inactive.
     timeout_ticks: u64,
-    /// The tick at which the last message of each member arrived, by id.
+    /// The tick at which each member's last message arrived.
     last_message: BTreeMap<ReplicaId, u64>,
-    /// Members to which a message was lost, and which have sent nothing since.
+    /// Members that haven't been heard from since a send to them failed.
     lost: BTreeSet<ReplicaId>,
 }
 
 impl PeerActivity {
-    /// A member counts as active for twice `election_ticks` after its last message: as long as the
-    /// slowest voter waits before it starts an election.
+    /// Creates a tracker that considers a member active for `2 * election_ticks` after its last
+    /// message, matching the longest randomized election timeout.
     pub(super) fn new(election_ticks: usize) -> Self {
         Self {
             now: 0,
@@ -42,7 +42,7 @@ impl PeerActivity {
         self.lost.insert(member);
     }
 
-    /// Whether a message arrived recently, and no message to it was lost since.
+    /// Returns whether `member` was heard from recently and no send to it has failed since.
     pub(super) fn is_reachable(&self, member: ReplicaId) -> bool {
         self.is_active(member) && !self.lost.contains(&member)
     }
@@ -52,7 +52,7 @@ impl PeerActivity {
         when.is_some_and(|when| self.now - when <= self.timeout_ticks)
     }
 
-    /// Removes the data of replicas that are not members.
+    /// Forgets replicas that are no longer members.
     pub(super) fn retain(&mut self, is_member: impl Fn(ReplicaId) -> bool) {
         self.last_message.retain(|member, _| is_member(*member));
         self.lost.retain(|member| is_member(*member));

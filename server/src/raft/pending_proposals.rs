@@ -1,8 +1,8 @@
-//! Callers that wait for the result of a proposal or of a change of members.
+//! Tracks proposals and membership changes that are awaiting a result.
 //!
-//! A proposal names the term in which it was made, and is applied in no other term. So when an
-//! entry of a later term is applied, older proposals had no effect, and their callers can propose
-//! again. If this replica cannot find out, the result is unknown.
+//! A proposal can only take effect in the term in which it was made. Once an entry from a later
+//! term is applied, any older pending proposal has definitely failed and can be retried. If this
+//! replica can't determine the outcome, it's reported as unknown.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
@@ -12,22 +12,22 @@ use super::error::ProposeError;
 use crate::raft::ready::AppliedProposal;
 use crate::raft::request::{Completion, Priority, ProposalResult, Reply};
 
-/// Maximum number of accepted proposals without a result: several rounds. A slower cluster refuses
-/// more.
+/// Maximum number of pending proposals, or several rounds' worth. Any more are rejected as
+/// overload.
 const PROPOSALS_MAX: usize = 16_384;
 
 #[derive(Debug)]
 pub(super) struct PendingProposals {
     incarnation: u64,
     last_sequence: u64,
-    /// The proposals by their sequence number, so the oldest one is first.
+    /// Pending proposals by sequence number, oldest first.
     proposals: BTreeMap<u64, PendingProposal>,
-    /// The callers of changes of members, by sequence number. The leader accepts one change at a
-    /// time, so there are few.
+    /// Pending membership changes by sequence number. This stays small because the leader accepts
+    /// one at a time.
     changes: HashMap<u64, Reply<Option<u64>>>,
 }
 
-/// A proposal that Raft has accepted, and that has no result yet.
+/// A proposal that Raft has accepted but not yet applied.
 #[derive(Debug)]
 struct PendingProposal {
     /// The only term in which the proposal can take effect.
@@ -45,7 +45,7 @@ impl PendingProposals {
         }
     }
 
-    /// Whether this number of proposals may be added.
+    /// Checks that there's room for this many additional proposals.
     pub(super) fn check_capacity(
         &self,
         proposals: usize,
@@ -59,7 +59,7 @@ impl PendingProposals {
         })
     }
 
-    /// The id of the next proposal, which is made in `term`.
+    /// Allocates an ID for a proposal made in `term`.
     pub(super) fn next_id(&mut self, term: u64) -> ProposalId {
         self.last_sequence += 1;
         ProposalId {
@@ -69,7 +69,7 @@ impl PendingProposals {
         }
     }
 
-    /// Adds a proposal that Raft accepted. `reply` gets its result.
+    /// Tracks an accepted proposal, whose result will be sent to `reply`.
     pub(super) fn add(&mut self, id: ProposalId, reply: Reply<ProposalResult>) {
         self.proposals.insert(
             id.sequence,
@@ -80,23 +80,23 @@ impl PendingProposals {
         );
     }
 
-    /// Adds a change of members that Raft accepted. `reply` gets its result.
+    /// Tracks an accepted membership change, whose result will be sent to `reply`.
     pub(super) fn add_change(&mut self, id: ProposalId, reply: Reply<Option<u64>>) {
         self.changes.insert(id.sequence, reply);
     }
 
-    /// Answers the caller of a completed change of members, if it was proposed here.
+    /// Sends the result of a completed membership change, if this process proposed it.
     pub(super) fn complete_change(&mut self, id: ProposalId, index: u64) {
         if id.incarnation != self.incarnation {
             return;
         }
         if let Some(reply) = self.changes.remove(&id.sequence) {
-            // The caller may have given up.
+            // The requester may have stopped waiting.
             let _ = reply.send(Ok(Some(index)));
         }
     }
 
-    /// The result for the caller of an applied proposal, if it was proposed here.
+    /// Returns the completion for an applied proposal, if this process proposed it.
     pub(super) fn complete(&mut self, applied: AppliedProposal) -> Option<Completion> {
         if applied.id.incarnation != self.incarnation {
             return None;
@@ -110,13 +110,12 @@ impl PendingProposals {
         Some(Completion { reply, response })
     }
 
-    /// Refuses proposals of earlier terms after an entry of `term` was applied: they can have no
-    /// effect any more.
+    /// Rejects proposals from before `term`, which can't take effect now that an entry from `term`
+    /// has been applied.
     pub(super) fn reject_outdated(&mut self, term: u64) {
         while let Some(first) = self.proposals.first_entry() {
-            // Proposals whose callers have given up are removed too, so that lost proposals do not
-            // fill the map. The oldest proposals have the lowest terms and time out first, so the
-            // search ends at the first one that is still needed.
+            // Also remove abandoned proposals, so that lost ones don't accumulate. Older proposals
+            // have lower terms and time out first, so the scan can stop at the first live one.
             let oldest = first.get();
             if oldest.term >= term && !oldest.reply.is_closed() {
                 return;
@@ -127,14 +126,14 @@ impl PendingProposals {
         }
     }
 
-    /// Answers the callers of proposals: the results cannot be known here any more.
+    /// Fails all pending proposals with an unknown outcome.
     pub(super) fn fail(&mut self, reason: &str) {
         for proposal in mem::take(&mut self.proposals).into_values() {
             let _ = proposal.reply.send(Err(unknown(reason)));
         }
     }
 
-    /// Answers the callers of changes of members: the results cannot be known here any more.
+    /// Fails all pending membership changes with an unknown outcome.
     pub(super) fn fail_changes(&mut self, reason: &str) {
         for (_, reply) in self.changes.drain() {
             let _ = reply.send(Err(unknown(reason)));
@@ -143,8 +142,8 @@ impl PendingProposals {
 }
 
 impl Drop for PendingProposals {
-    /// Tells the callers that their results are unknown. A dropped channel would mean that the
-    /// request was never taken, but the other replicas may still commit an accepted proposal.
+    /// Reports unknown outcomes explicitly. Dropping the channels would imply that the requests
+    /// were never accepted, but other replicas may still commit them.
     fn drop(&mut self) {
         let reason = "the replica stopped before the change was committed";
         self.fail(reason);

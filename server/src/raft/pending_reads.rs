@@ -1,4 +1,5 @@
-//! Linearizable reads that wait: for the answer of Raft, then until its index is applied.
+//! Tracks linearizable reads, which wait first for a read index and then for that index to be
+//! applied.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -6,40 +7,40 @@ use std::mem;
 use super::error::ProposeError;
 use crate::raft::request::Reply;
 
-/// Maximum number of callers that wait for a read. More are refused as overload.
+/// Maximum number of waiting readers. Any more are rejected as overload.
 const CALLERS_MAX: usize = 16_384;
 
-/// Ticks after which an unanswered read is requested again. Raft may have dropped it silently. A
-/// round trip is far shorter.
+/// Ticks before retrying a read index request, which Raft may have silently dropped. Much longer
+/// than a round trip.
 const RETRY_TICKS: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct PendingReads {
     last_id: u64,
     reads: BTreeMap<u64, Read>,
-    /// The number of callers in all of `reads`.
+    /// Total number of waiting readers across `reads`.
     callers: usize,
 }
 
-/// The callers of one round share a read.
+/// A read index request shared by all readers that arrived in the same round.
 #[derive(Debug, Default)]
 struct Read {
     callers: Vec<Reply<u64>>,
-    /// Whether the replica itself requested the read, to learn whether it has caught up.
+    /// Whether this is the replica's own read, used to detect when it has caught up.
     is_internal: bool,
-    /// The index that must be applied. `None` until Raft has answered.
+    /// The index to wait for, once Raft has returned it.
     index: Option<u64>,
     ticks_since_request: u32,
 }
 
 impl PendingReads {
-    /// Adds a read, and returns its id. Callers above the limit are refused. `None` if no caller is
-    /// left.
+    /// Adds a shared read and returns its ID. Readers over the limit are rejected, and `None` is
+    /// returned if none remain.
     pub(super) fn add(&mut self, mut callers: Vec<Reply<u64>>) -> Option<u64> {
         let room = CALLERS_MAX.saturating_sub(self.callers);
         for rejected in callers.drain(room.min(callers.len())..) {
             let _ = rejected.send(Err(ProposeError::Overloaded {
-                reason: format!("{CALLERS_MAX} reads are waiting on this replica"),
+                reason: format!("this replica already has {CALLERS_MAX} pending reads"),
             }));
         }
         if callers.is_empty() {
@@ -53,7 +54,8 @@ impl PendingReads {
         }))
     }
 
-    /// Adds a read of the replica itself, and returns its id. `None` if there is one already.
+    /// Adds the replica's own catch-up read and returns its ID, or `None` if one is already
+    /// pending.
     pub(super) fn add_internal(&mut self) -> Option<u64> {
         if self.reads.values().any(|read| read.is_internal) {
             return None;
@@ -74,17 +76,16 @@ impl PendingReads {
         self.last_id
     }
 
-    /// Raft has answered: the read is complete when `index` is applied.
+    /// Records the index that must be applied before `read` completes.
     pub(super) fn set_index(&mut self, read: u64, index: u64) {
         if let Some(read) = self.reads.get_mut(&read) {
-            // A repeated request may get two answers. The first index already covers all that was
-            // committed before the read began. A later one would only make the callers wait longer.
+            // A retried request can get two responses. The first index already covers everything
+            // committed before the read began, so a later one would only add latency.
             read.index.get_or_insert(index);
         }
     }
 
-    /// Advances the time by one tick, and returns the reads to request again. Removes reads whose
-    /// callers have given up.
+    /// Advances one tick, drops abandoned reads and returns the IDs of the reads to retry.
     pub(super) fn tick(&mut self) -> Vec<u64> {
         self.reads.retain(|_, read| {
             read.callers.retain(|caller| !caller.is_closed());
@@ -103,7 +104,7 @@ impl PendingReads {
         to_retry
     }
 
-    /// All reads that Raft has not answered.
+    /// Returns the reads that don't have a read index yet.
     pub(super) fn unconfirmed(&self) -> Vec<u64> {
         self.reads
             .iter()
@@ -112,8 +113,8 @@ impl PendingReads {
             .collect()
     }
 
-    /// Entries up to `applied` are applied: answers the reads that waited for them. Returns whether
-    /// the replica's own read is complete.
+    /// Completes the reads whose index is at most `applied`, and returns whether the replica's own
+    /// read was among them.
     pub(super) fn complete(&mut self, applied: u64) -> bool {
         let is_ready = |read: &Read| read.index.is_some_and(|index| index <= applied);
         let (ready, waiting): (BTreeMap<_, _>, _) = mem::take(&mut self.reads)
@@ -132,7 +133,7 @@ impl PendingReads {
         internal_read_done
     }
 
-    /// Answers all callers with an error: no result can come.
+    /// Fails all pending reads after a disk failure.
     pub(super) fn fail(&mut self, reason: &str) {
         self.callers = 0;
         for read in mem::take(&mut self.reads).into_values() {

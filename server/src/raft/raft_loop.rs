@@ -1,4 +1,4 @@
-//! The thread that runs Raft: its queue of requests, its ticks, its published status.
+//! The Raft thread's main loop, which drains the input queue, generates ticks and publishes status.
 
 use std::iter;
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use crate::raft::request::Input;
 use crate::raft::storage::store::Storage;
 use crate::raft::transport::stream::PeerStreams;
 
-/// The data that the thread shares with its handles.
+/// State shared between the Raft thread and its handles.
 #[derive(Debug)]
 pub(super) struct Shared {
-    /// Knows when the last round ended.
+    /// Tracks when the last round completed.
     pub(super) stall_detector: StallDetector,
-    /// Messages from peers that were dropped because the queue was full.
+    /// Number of peer messages dropped because the queue was full.
     pub(super) dropped_messages: AtomicU64,
-    /// Requests of callers in the queue, by weight.
+    /// Total weight of queued client requests.
     pub(super) caller_inputs: AtomicUsize,
     /// Whether the last handle was dropped.
     pub(super) is_abandoned: AtomicBool,
@@ -43,14 +43,15 @@ impl Shared {
     }
 }
 
-/// Detects that the Raft thread makes no progress, because its process was stopped or its disk
-/// hangs. Other threads call it, since they may run again before the Raft thread does.
+/// Detects when the Raft thread stalls because of a paused process or a hung disk.
+///
+/// Other threads check this directly, since they may resume before the Raft thread does.
 #[derive(Debug)]
 pub(super) struct StallDetector {
     started: Instant,
     /// Milliseconds from `started` to the end of the last round.
     last_ms: AtomicU64,
-    /// The Raft thread counts as stalled after this time without a round.
+    /// How long without a completed round before the thread is considered stalled.
     stall_limit: Duration,
 }
 
@@ -69,7 +70,7 @@ impl StallDetector {
         self.last_ms.store(elapsed_ms, Ordering::Release);
     }
 
-    /// Whether the last round ended too long before `now`.
+    /// Returns whether the last round completed at least `stall_limit` before `now`.
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
         self.since_last_round(now) >= self.stall_limit
     }
@@ -80,7 +81,7 @@ impl StallDetector {
     }
 }
 
-/// The state of the Raft thread.
+/// State owned by the Raft thread.
 pub(super) struct RaftLoop<O> {
     pub(super) ready_handler: ReadyHandler<Storage, O, PeerStreams>,
     pub(super) inputs: Receiver<Input>,
@@ -93,7 +94,7 @@ pub(super) struct RaftLoop<O> {
 }
 
 impl<O: ApplyListener> RaftLoop<O> {
-    /// Runs until the replica is stopped or must stop.
+    /// Runs until shutdown or a fatal error.
     pub(super) fn run(&mut self) -> Result<(), FatalError> {
         self.ready_handler.round([], 0)?;
         self.publish();
@@ -108,10 +109,8 @@ impl<O: ApplyListener> RaftLoop<O> {
             };
             self.run_round(first)?;
 
-            // The process can be paused at any line, so `is_stalled` and `record_round` use the same
-            // reading of the clock. A pause before this reading is reported now, and a pause after
-            // it in the next round. With two readings, a pause between them would never be
-            // reported.
+            // The process can be paused at any point, so `is_stalled` and `record_round` must share
+            // one timestamp. With separate clock reads, a pause between them would go undetected.
             let now = Instant::now();
             if self.shared.stall_detector.is_stalled(now) {
                 self.ready_handler.report_stall();
@@ -120,12 +119,12 @@ impl<O: ApplyListener> RaftLoop<O> {
             self.publish();
             self.shared.stall_detector.record_round(now);
 
-            // The snapshot thread ends early only by a panic. The replica would then wait for the
-            // result of the running task for ever and take no more snapshots, so the log would keep
-            // growing.
+            // The snapshot thread only exits early if it panics. Treat that as fatal, since the
+            // replica would otherwise never take another snapshot and its log would grow without
+            // bound.
             if self.snapshot_thread.is_finished() {
                 return Err(FatalError::Panicked(
-                    "the snapshot thread has panicked".to_owned(),
+                    "the snapshot thread exited unexpectedly".to_owned(),
                 ));
             }
 
@@ -141,8 +140,8 @@ impl<O: ApplyListener> RaftLoop<O> {
         }
     }
 
-    /// Leaves no applied entry to replay, because the next process may be a newer release that
-    /// would apply it differently.
+    /// Snapshots all applied entries on shutdown, because the next process may be a newer release
+    /// that would replay them differently.
     fn take_final_snapshot(&mut self) -> Result<(), FatalError> {
         match self.ready_handler.final_snapshot_task() {
             Some(task) => self.ready_handler.round([Input::Snapshot(task.run())], 0),
@@ -151,7 +150,7 @@ impl<O: ApplyListener> RaftLoop<O> {
     }
 
     fn run_round(&mut self, first: Option<Input>) -> Result<(), FatalError> {
-        // After a timeout the queue was empty, so the round has only ticks.
+        // A receive timeout means that the queue was empty, so this round only processes ticks.
         let queue = &self.inputs;
         let has_input = first.is_some();
         let rest = iter::from_fn(|| {
@@ -161,8 +160,8 @@ impl<O: ApplyListener> RaftLoop<O> {
                 None
             }
         });
-        // The round takes only as many inputs as it has room for. Each one frees its share of the
-        // queue at the moment it is taken.
+        // Dequeue lazily so that the round only takes the inputs it has room for, releasing each
+        // one's weight as it's taken.
         let inputs = first.into_iter().chain(rest).inspect(|input| {
             let waiting = &self.shared.caller_inputs;
             waiting.fetch_sub(input.weight(), Ordering::Relaxed);
@@ -172,7 +171,7 @@ impl<O: ApplyListener> RaftLoop<O> {
         self.ready_handler.round(inputs, ticks)
     }
 
-    /// Passes a task to the snapshot thread. Runs it here if that thread has ended, or if its
+    /// Hands a task to the snapshot thread, or runs it inline if that thread has exited or its
     /// queue is full.
     fn start_snapshot_task(&mut self, task: SnapshotTask) -> Result<(), FatalError> {
         match self.snapshots.try_send(task) {

@@ -1,4 +1,4 @@
-//! The data that the Raft node needs saved and sent in one round, and the results.
+//! The Raft node's output: batches to persist and send, and the effects of applying them.
 
 use raft::eraftpb::{Entry, HardState, Message, Snapshot, SnapshotMetadata};
 use trimtab_registry::event::Event;
@@ -10,25 +10,25 @@ use super::error::FatalError;
 use super::message::MessageError;
 use crate::raft::storage::records::LogPosition;
 
-/// The data that must be durable before the batch counts as saved.
+/// The state that must be persisted for a batch.
 #[derive(Debug)]
 pub struct Save {
-    /// A snapshot from the leader. It replaces snapshot and log.
+    /// A snapshot from the leader, which replaces the current snapshot and log.
     pub snapshot: Option<Snapshot>,
-    /// Entries to append. They replace all entries from the index of the first one on.
+    /// Entries to append, replacing any existing entries at or after their starting index.
     pub entries: Vec<Entry>,
-    /// Written together with the entries.
+    /// The hard state, persisted atomically with the entries.
     pub hard_state: HardState,
 }
 
-/// The work of one round.
+/// The I/O to perform for one round.
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// Messages to send at once.
+    /// Messages to send immediately.
     pub messages: Vec<Message>,
-    /// Data to make durable. `None` if there is none.
+    /// State to persist, if any.
     pub save: Option<Save>,
-    /// Messages to send after the save.
+    /// Messages to send once `save` is durable.
     pub messages_after_save: Vec<Message>,
 }
 
@@ -36,7 +36,7 @@ pub struct Batch {
 pub struct AppliedProposal {
     pub id: ProposalId,
     pub index: u64,
-    /// The outcome, or why it changed nothing.
+    /// The command's outcome, or the reason it was rejected.
     pub result: Result<Outcome, Rejection>,
 }
 
@@ -44,47 +44,47 @@ pub struct AppliedProposal {
 #[derive(Debug, Default)]
 pub struct Effects {
     pub messages: Vec<Message>,
-    /// The registry was replaced by a snapshot, before the first of `events`.
+    /// Whether a snapshot replaced the registry before `events` occurred.
     pub restored: bool,
-    /// Changes of the registry, in order.
+    /// Registry events, in log order.
     pub events: Vec<Event>,
     /// The proposals that were applied, with their results.
     pub applied_proposals: Vec<AppliedProposal>,
-    /// Reads by id, each with the index that must be applied before it is answered.
+    /// Read IDs, each with the index that must be applied before the read completes.
     pub reads: Vec<(u64, u64)>,
     pub role_changed: bool,
     pub members_changed: bool,
-    /// Completed changes of members, with the index of each.
+    /// Completed membership changes and their log indexes.
     pub changed: Vec<(ProposalId, u64)>,
 }
 
-/// A snapshot of this replica to be made durable, and the position up to which the log is cut.
+/// A local snapshot to commit, and how far to compact the log.
 #[derive(Debug, Clone)]
 pub struct Compaction {
     pub snapshot: SnapshotMetadata,
-    /// The size of the snapshot's data.
+    /// The snapshot's size in bytes.
     pub snapshot_bytes: u64,
     /// The last entry to remove.
     pub base: LogPosition,
-    /// Written together with the position.
+    /// The hard state, persisted atomically with the compaction.
     pub hard_state: HardState,
 }
 
-/// Why a message was not taken.
+/// An error processing a peer's message.
 #[derive(Debug, thiserror::Error)]
 pub enum StepError {
-    /// The message is malformed, or not from a member. Nothing changed.
+    /// The message is malformed or isn't from a member, and was ignored.
     #[error(transparent)]
     Rejected(#[from] MessageError),
     #[error(transparent)]
     Fatal(#[from] FatalError),
 }
 
-/// Why a proposal was not taken. Nothing was done.
+/// The reason a proposal was dropped without taking effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProposalDropped {
     /// No leader is known, or leadership is being transferred.
     NoLeader,
-    /// Too many bytes are accepted and not yet committed.
+    /// The limit on uncommitted data has been reached.
     Full,
 }

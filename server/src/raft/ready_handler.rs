@@ -1,11 +1,12 @@
-//! Executes the output of the Raft node round by round: save, send, apply. It has no thread and no
-//! clock.
+//! Drives the Raft node by persisting, sending and applying its output.
 //!
-//! The caller passes the inputs and ticks of a round. All proposals of a round share one Raft
-//! message, one write and one sync. A leader sends its entries before its own sync; everything else
-//! waits for the sync. Results go through the channels of the inputs, messages to the
-//! [`Transport`], and applied changes to the [`ApplyListener`]. When the disk fails, the replica
-//! leaves consensus until the disk works again (`storage_failure`).
+//! The handler has no thread or clock of its own, and is given each round's inputs and ticks. A
+//! round's proposals are batched into one write and one sync. A leader sends entries in parallel
+//! with its own sync, while all other messages wait for it.
+//!
+//! Results are returned on each input's reply channel, messages go to the [`Transport`], and
+//! applied changes go to the [`ApplyListener`]. If the disk fails, the replica withdraws from
+//! consensus until it recovers (see `storage_failure`).
 
 use std::sync::Arc;
 
@@ -38,22 +39,23 @@ mod storage_failure;
 use snapshots::Snapshots;
 use storage_failure::{LogEnd, StorageFailure};
 
-/// Maximum number of inputs of one round. They share one sync.
+/// Maximum number of inputs per round, all of which share one sync.
 const ROUND_INPUTS_MAX: usize = 1_024;
 
-/// Maximum size of the proposals of one round, in bytes. They go to each follower in one message.
+/// Total proposal size at which a round stops taking inputs, since its proposals are sent to
+/// followers as a batch.
 const ROUND_BYTES_MAX: usize = 1 << 20;
 
-/// Ticks between two checks that no file of the log was deleted: one second.
+/// Ticks between checks for deleted log files (one second).
 const FILE_CHECK_TICKS: u32 = 20;
 
-/// Ticks that a stopping leader waits for its successor: one election.
+/// Ticks that a leader waits for a successor during shutdown, enough for one election.
 const TRANSFER_TICKS: u32 = 20;
 
-/// The environment of a replica.
+/// A replica's connections to the outside world.
 #[derive(Debug)]
 pub struct Parts<S, O, C> {
-    /// Keeps the durable state.
+    /// Persists the log and snapshots.
     pub store: S,
     /// Receives applied changes.
     pub listener: O,
@@ -61,22 +63,21 @@ pub struct Parts<S, O, C> {
     pub transport: C,
 }
 
-/// A running replica, driven by its caller.
+/// A running replica, driven by calls to [`ReadyHandler::round`].
 pub struct ReadyHandler<S, O, C> {
     config: ReplicaConfig,
-    /// The Raft node and its registry. While the disk fails it gets no inputs, and afterwards it is
-    /// replaced by one that is read from the disk.
+    /// The Raft node and its registry. It receives no input during a disk failure, and is reloaded
+    /// from disk on recovery.
     replica: Replica,
-    /// Set while the disk fails.
+    /// Set during a disk failure.
     halted: Option<StorageFailure>,
-    /// The registry for readers, as of the last round. While the disk fails, as of the last round
-    /// before the failure.
+    /// The registry visible to readers. Updated every round, except during a disk failure.
     published: watch::Sender<Registry>,
-    /// Whether `replica`, after a disk failure, has applied less than `published` contains.
+    /// Whether `replica` is still catching up to `published` after a disk failure.
     is_behind: bool,
-    /// The hard state on disk.
+    /// The persisted hard state.
     durable_hard_state: HardState,
-    /// The last entry on disk. The leader may have counted all entries up to it as acknowledged.
+    /// The last persisted entry. The leader may consider everything up to here acknowledged.
     durable_end: LogEnd,
     parts: Parts<S, O, C>,
     proposals: PendingProposals,
@@ -86,35 +87,35 @@ pub struct ReadyHandler<S, O, C> {
     caught_up: bool,
     /// See [`ConsensusStatus::was_stalled`].
     was_stalled: bool,
-    /// Whether Raft could answer reads at the last check. When it becomes able to, the waiting
-    /// reads are requested at once.
+    /// Whether Raft could serve reads at the last check, used to issue pending reads as soon as it
+    /// can.
     could_read: bool,
-    /// The leader at the last change of the role, to log when it changes.
+    /// The last reported leader, used to log leader changes.
     leader_id: ReplicaId,
-    /// Remaining ticks to find a successor. `None` unless the replica is stopping.
+    /// Ticks left to complete a leadership transfer. Only set during shutdown.
     ticks_until_stop: Option<u32>,
     ticks_to_file_check: u32,
 }
 
-/// The requests of one round, by type.
+/// One round's requests, grouped by type.
 #[derive(Default)]
 struct RoundInputs {
-    /// Commands that expire leases. They are proposed first, and no limit of waiting proposals
-    /// applies to them.
+    /// Lease expiry commands, which are proposed first and exempt from the pending proposal limit.
     expiries: Vec<(Bytes, Reply<ProposalResult>)>,
     /// Commands with [`Priority::High`].
     priority_proposals: Vec<(Bytes, Reply<ProposalResult>)>,
     /// Commands with [`Priority::Normal`].
     proposals: Vec<(Bytes, Reply<ProposalResult>)>,
-    /// The size of the commands in `priority_proposals` and `proposals`.
+    /// Total size of the commands in `priority_proposals` and `proposals`.
     proposed_bytes: usize,
     reads: Vec<Reply<u64>>,
 }
 
 impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
-    /// Starts a replica from its restored state. The listener gets the registry of the snapshot.
-    /// The entries after it are applied in the first rounds. A replica without other voters starts
-    /// an election at once.
+    /// Starts a replica from persisted state.
+    ///
+    /// The listener immediately receives the snapshot's registry, and later entries are applied
+    /// during the first few rounds. A sole voter campaigns right away.
     pub fn start(
         config: &ReplicaConfig,
         restored: PersistedState,
@@ -156,14 +157,16 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
     }
 
-    /// Takes inputs up to a limit, advances the time by `ticks`, and does all the work that
-    /// results. Without inputs and ticks it does the remaining work, such as applying entries after
-    /// a start.
+    /// Processes a bounded number of inputs, advances the clock by `ticks` and performs all
+    /// resulting work.
+    ///
+    /// With no inputs or ticks, this just finishes outstanding work, such as replaying entries on
+    /// startup.
     ///
     /// # Errors
     ///
-    /// When the replica must stop. Then only [`ReadyHandler::status`] and [`ReadyHandler::ended`]
-    /// may be called.
+    /// Returns a fatal error if the replica must stop. After that, only [`ReadyHandler::status`]
+    /// and [`ReadyHandler::ended`] may be called.
     pub fn round(
         &mut self,
         inputs: impl IntoIterator<Item = Input>,
@@ -177,16 +180,17 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.finish_snapshot_task()
     }
 
-    /// Must be called when there was no round for so long that the others may have elected a
-    /// leader. The registry for readers counts as outdated until a leader has answered a read.
+    /// Reports a stall long enough for a new leader to have been elected. The published registry is
+    /// considered stale until a linearizable read completes.
     pub fn report_stall(&mut self) {
         self.was_stalled = true;
-        // A pending read of the replica itself may have been answered before the stall, and would
-        // then clear `was_stalled` wrongly. The next round requests a new one.
+        // A pending internal read may have been confirmed before the stall, and would incorrectly
+        // clear `was_stalled`. The next round issues a new one.
         self.reads.remove_internal();
     }
 
-    /// The status after the last round. The caller adds times and the number of dropped messages.
+    /// Returns the status as of the last round. The Raft loop fills in `snapshot_time` and
+    /// `dropped_messages`.
     pub fn status(&self) -> ConsensusStatus {
         let replica = &self.replica;
         let applied = self.applied();
@@ -214,8 +218,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             fatal: None,
         };
 
-        // While the disk fails, the Raft node keeps its state from before the failure. It may still
-        // claim to lead, so its role is not reported.
+        // The Raft node is frozen during a disk failure and may still claim to be the leader, so
+        // override its role.
         if let Some(halt) = &self.halted {
             status.role = Role::Follower;
             status.leader_id = halt.leader_id;
@@ -227,7 +231,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         status
     }
 
-    /// Whether the replica was stopped and has no work left.
+    /// Returns whether shutdown was requested and any leadership transfer has finished.
     pub fn is_done(&self) -> bool {
         let is_leader = self.halted.is_none() && self.replica.role() == Role::Leader;
         self.ticks_until_stop
@@ -239,12 +243,12 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.parts.listener.role_changed(status);
     }
 
-    /// The Raft node with the registry.
+    /// Returns the Raft node and its registry.
     pub fn replica(&self) -> &Replica {
         &self.replica
     }
 
-    /// The environment that was passed to [`ReadyHandler::start`].
+    /// Returns the storage, listener and transport passed to [`ReadyHandler::start`].
     pub fn parts(&mut self) -> &mut Parts<S, O, C> {
         &mut self.parts
     }
@@ -254,12 +258,13 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.replica.set_election_timeout(ticks);
     }
 
-    /// The registry for readers. Each round replaces it, before the round's proposals are answered.
+    /// Subscribes to the published registry, which is updated before each round's proposals
+    /// complete.
     pub fn registry(&self) -> watch::Receiver<Registry> {
         self.published.subscribe()
     }
 
-    /// The last index in the registry that readers see.
+    /// Returns the published registry's applied index.
     fn applied(&self) -> u64 {
         self.published.borrow().applied().index
     }
@@ -268,8 +273,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         let mut gathered = RoundInputs::default();
         for input in inputs.into_iter().take(ROUND_INPUTS_MAX) {
             self.handle_input(input, &mut gathered)?;
-            // The size is checked after an input and not before the next one, because an input that
-            // was taken from the queue cannot be put back.
+            // Check the size before dequeuing the next input, because an input can't be put back.
             if gathered.proposed_bytes >= ROUND_BYTES_MAX {
                 break;
             }
@@ -304,7 +308,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 message,
                 state,
             } => ignore_rejected(self.replica.step_snapshot(from_disk, *message, *state))?,
-            // An expiry is never forwarded, because only the leader gets all keepalives.
+            // Expiries are never forwarded, because only the leader sees every keepalive.
             Input::ExpireLeases(_, reply) if self.replica.role() != Role::Leader => {
                 let _ = reply.send(Err(self.rejection(ProposalDropped::NoLeader)));
             }
@@ -322,7 +326,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             Input::Read(reply) => gathered.reads.push(reply),
             Input::Change(change, record, reply) => self.change(&change, record, reply),
             Input::TransferLeadership(to, reply) => {
-                // The caller may have given up.
+                // The requester may have stopped waiting.
                 let _ = reply.send(self.replica.transfer_leadership(to));
             }
             Input::Removed => {
@@ -344,20 +348,20 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         Ok(())
     }
 
-    /// Proposes all commands, or refuses all of them if too many proposals wait for their results.
+    /// Proposes all of the commands, or rejects them all if too many proposals are pending.
     fn try_propose(&mut self, proposals: Vec<(Bytes, Reply<ProposalResult>)>, priority: Priority) {
         match self.proposals.check_capacity(proposals.len(), priority) {
             Ok(()) => self.propose(proposals),
             Err(error) => {
                 for (_, reply) in proposals {
-                    // The caller may have given up.
+                    // The proposer may have stopped waiting.
                     let _ = reply.send(Err(error.clone()));
                 }
             }
         }
     }
 
-    /// Proposes the commands of a round in one message.
+    /// Proposes a batch of commands as a single message.
     fn propose(&mut self, proposals: Vec<(Bytes, Reply<ProposalResult>)>) {
         let mut commands = Vec::with_capacity(proposals.len());
         let mut replies = Vec::with_capacity(proposals.len());
@@ -388,7 +392,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     }
 
     fn change(&mut self, change: &Change, record: Record, reply: Reply<Option<u64>>) {
-        // A failed send is ignored, because the caller may have given up.
+        // Ignore send errors, since the requester may have stopped waiting.
         match self.propose_change(change, record) {
             Ok((id, ChangeProposal::Appended)) => self.proposals.add_change(id, reply),
             Ok((_, ChangeProposal::Unchanged)) => {
@@ -432,8 +436,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     }
 
     fn request_read(&mut self, read: u64) {
-        // Without a leader that has committed an entry of its term, Raft would drop the request
-        // silently. The read stays pending, and `request_reads` requests it when that changes.
+        // Raft silently drops read requests until a leader has committed an entry in its term.
+        // Leave the read pending for `request_reads` to issue later.
         if self.replica.can_read() {
             self.replica.read_index(read);
         }
@@ -455,9 +459,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.check_files_if_due()
     }
 
-    /// Checks once in [`FILE_CHECK_TICKS`] that the files of the log still exist. Writes to a
-    /// deleted file succeed, so the loss would otherwise go unnoticed until the next segment
-    /// begins.
+    /// Checks that the log files still exist, once every [`FILE_CHECK_TICKS`]. Writes to a deleted
+    /// file succeed, so the loss would otherwise go unnoticed until the next segment is created.
     fn check_files_if_due(&mut self) -> Result<(), FatalError> {
         self.ticks_to_file_check -= 1;
         if self.ticks_to_file_check > 0 {
@@ -475,7 +478,7 @@ fn ignore_rejected(step: Result<(), StepError>) -> Result<(), FatalError> {
     match step {
         Ok(()) => Ok(()),
         Err(StepError::Rejected(error)) => {
-            tracing::warn!(%error, "message from a replica refused");
+            tracing::warn!(%error, "rejected a message from a peer");
             Ok(())
         }
         Err(StepError::Fatal(error)) => Err(error),

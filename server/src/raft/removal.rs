@@ -1,43 +1,45 @@
-//! When a removed replica may stop: after a majority of the voters know of the removal.
+//! Decides when a removed replica can stop.
 //!
-//! A change of members takes effect where it is applied. A replica that has not applied it still
-//! asks the removed one for its vote. The removed replica must not stop too early. If then the few
-//! replicas that know of the change failed, the others could not elect a leader any more.
+//! A membership change takes effect on each replica as it's applied, so lagging replicas still
+//! depend on the removed one's vote. The removed replica therefore keeps running until a majority
+//! of voters confirm the removal. If it stopped sooner and the few up-to-date replicas then failed,
+//! the rest couldn't elect a leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use trimtab_registry::replica::ReplicaId;
 
-/// How long a removed replica waits for voters that do not answer, after the first one has
-/// confirmed the removal. They may be gone for good.
+/// How long to wait for a majority after the first confirmation. The wait is bounded because
+/// unresponsive voters may never return.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// The answer of a replica whose log has the removal.
+/// A peer's confirmation that it has applied the removal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemovalNotice {
-    /// The replica that answered.
+    /// The confirming peer.
     pub from: ReplicaId,
-    /// The index of the last entry that the answering replica has applied.
+    /// The peer's applied index.
     pub applied: u64,
-    /// The voters after that entry, with their addresses.
+    /// The voters and their addresses as of that index.
     pub voters: BTreeMap<ReplicaId, String>,
 }
 
-/// The confirmations that a removed replica got. Times count from any fixed moment.
+/// The confirmations that a removed replica has collected. Times are relative to an arbitrary fixed
+/// origin.
 #[derive(Debug, Default)]
 pub struct RemovalConfirmations {
     confirmed_by: BTreeSet<ReplicaId>,
-    /// The newest known voters, with their addresses.
+    /// The most recently reported voters and their addresses.
     voters: BTreeMap<ReplicaId, String>,
-    /// The index of the log at which `voters` were known.
+    /// The applied index at which `voters` was reported.
     voters_index: u64,
     /// The time of the first confirmation.
     since: Option<Duration>,
 }
 
 impl RemovalConfirmations {
-    /// Replicas to ask, besides the members that this replica knows.
+    /// Returns the voters to poll in addition to the locally known members.
     pub fn voters(&self) -> &BTreeMap<ReplicaId, String> {
         &self.voters
     }
@@ -87,7 +89,7 @@ mod tests {
         assert!(!removal.may_stop(WAIT_MAX * 2), "no confirmation");
         removal.add(notice(1, 10, &[1, 2, 3]), Duration::ZERO);
         assert!(!removal.may_stop(Duration::ZERO));
-        // The voters have changed since, so the older answer does not count any more.
+        // The voter set has changed, so confirmations from former voters no longer count.
         removal.add(notice(4, 20, &[4, 5]), Duration::ZERO);
         removal.add(notice(2, 10, &[1, 2, 3]), Duration::ZERO);
         assert!(!removal.may_stop(Duration::ZERO));
@@ -97,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_replica_stops_after_a_limit_without_a_majority() {
+    fn removed_replica_stops_after_a_timeout_without_a_majority() {
         let mut removal = RemovalConfirmations::default();
         let started = Duration::from_secs(7);
         removal.add(notice(1, 10, &[1, 2]), started);

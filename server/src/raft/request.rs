@@ -1,4 +1,4 @@
-//! The requests to the Raft thread, and their answers.
+//! Inputs to the Raft thread and their replies.
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
@@ -15,16 +15,16 @@ use super::snapshot::SnapshotTaskDone;
 use crate::raft::conf_change::{Change, LeaderTransferError};
 use crate::raft::transport::Report;
 
-/// Maximum number of commands proposed together: a large part of the queue, but not all of it.
+/// Maximum number of commands in one batch, chosen so that a single batch can't fill the queue.
 pub const COMMANDS_MAX: usize = 1_000;
 
-/// The channel for a result. If it is dropped without one, the request was never taken.
+/// A reply channel. If it's dropped without a result, the request was never accepted.
 pub type Reply<T> = oneshot::Sender<Result<T, ProposeError>>;
 
 #[derive(Debug)]
 pub struct ProposalResult {
     pub index: u64,
-    /// The outcome, or why it changed nothing.
+    /// The command's outcome, or the reason it was rejected.
     pub result: Result<Outcome, Rejection>,
 }
 
@@ -37,21 +37,21 @@ pub struct Completion {
 
 impl Completion {
     pub fn send(self) {
-        // The caller may have given up.
+        // The proposer may have stopped waiting.
         let _ = self.reply.send(Ok(self.response));
     }
 }
 
-/// Decides which requests are refused first under overload.
+/// Determines which requests are shed first under overload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
-    /// Requests of instances and callers.
+    /// Requests from instances and callers.
     Normal,
-    /// Requests of operators and of the replica's own controllers.
+    /// Requests from operators and the replica's own controllers.
     High,
 }
 
-/// Places in each queue that only requests with [`Priority::High`] can take.
+/// Slots in each queue reserved for [`Priority::High`] requests.
 pub(super) const RESERVED_SLOTS: usize = 256;
 
 impl Priority {
@@ -73,7 +73,7 @@ impl Priority {
         }
     }
 
-    /// The permits that such a request may use in a queue with `normal` permits for all requests.
+    /// Returns the queue capacity available at this priority, given the `normal` capacity.
     pub(super) fn permits(self, normal: usize) -> usize {
         match self {
             Self::Normal => normal,
@@ -82,9 +82,9 @@ impl Priority {
     }
 }
 
-/// The inputs of [`super::ready_handler::ReadyHandler`].
+/// An input to [`super::ready_handler::ReadyHandler`].
 pub enum Input {
-    /// Messages of a peer, checked by [`super::message::check`].
+    /// Peer messages that have passed [`super::message::check`].
     Step {
         from_disk: u64,
         messages: Vec<Message>,
@@ -95,34 +95,35 @@ pub enum Input {
         message: Box<Message>,
         state: Box<State>,
     },
-    /// Encoded commands. All or none of them are taken. Each has its own result.
+    /// Encoded commands, which are admitted as a batch but each get their own result.
     Propose(Vec<(Bytes, Reply<ProposalResult>)>),
-    /// As `Propose`, with [`Priority::High`].
+    /// Like `Propose`, but with [`Priority::High`].
     ProposePriority(Vec<(Bytes, Reply<ProposalResult>)>),
-    /// An encoded command that expires leases. It comes before the commands of callers, however
-    /// many of them wait.
+    /// An encoded lease expiry command, proposed ahead of the round's client commands and exempt
+    /// from their limits.
     ExpireLeases(Bytes, Reply<ProposalResult>),
-    /// A linearizable read. The result is an index that is applied.
+    /// A linearizable read. Replies with the applied index.
     Read(Reply<u64>),
-    /// A change of members, with its record for the history. The result is the index of its entry,
-    /// or `None` if nothing had to be changed.
+    /// A membership change and its history record. Replies with the entry's index, or `None` if the
+    /// change was already in effect.
     Change(Change, Record, Reply<Option<u64>>),
-    /// Transfers the leadership to this replica, or to any. Answered when the transfer has begun.
+    /// Transfers leadership to the given replica, or to any voter if `None`. Replies once the
+    /// transfer has started.
     TransferLeadership(
         Option<ReplicaId>,
         oneshot::Sender<Result<(), LeaderTransferError>>,
     ),
-    /// Whether messages to a peer arrived.
+    /// A delivery report from the transport.
     Report(Report),
     /// The result of a snapshot task.
     Snapshot(SnapshotTaskDone),
-    /// This replica was removed, and the others do not need it any more: stop.
+    /// Stops this replica because its removal has been confirmed.
     Removed,
-    /// Transfer the leadership and stop.
+    /// Transfers leadership and shuts down.
     Stop,
 }
 
-/// A command has the weight 1, plus 1 for each multiple of this size. Large commands usually
+/// A command weighs 1, plus 1 for every multiple of this size, since large commands usually
 /// register many instances.
 const BYTES_PER_WEIGHT: usize = 512;
 
@@ -131,8 +132,8 @@ fn command_weight(command: &Bytes) -> usize {
 }
 
 impl Input {
-    /// The weight that counts against the callers' part of the queue. Any input fits into an empty
-    /// queue.
+    /// Returns this input's weight against the client request limit. The weight is capped so that
+    /// any input fits in an empty queue.
     pub(super) fn weight(&self) -> usize {
         match self {
             Self::Propose(proposals) | Self::ProposePriority(proposals) => {

@@ -1,21 +1,22 @@
-//! Decides whether this replica can serve its clients (pure).
+//! Decides whether this replica can serve clients (pure).
 //!
-//! A replica is *current* while it has a leader and stores that leader's entries. It *can serve*
-//! unless it is not current and another replica is. So clients leave a replica only for a better
-//! one. Without a quorum no replica is current, and each one serves its last views.
+//! A replica is *current* if it has a leader and is persisting that leader's entries. One that
+//! isn't current only stops serving if another replica is, so clients are never turned away without
+//! a better option. After quorum loss, no replica is current and all of them keep serving their
+//! last views.
 
 use std::time::Duration;
 
 use trimtab_registry::replica::ReplicaId;
 
-/// A replica serves for this time after it was current. An election takes less.
+/// How long a replica keeps serving after it stops being current. Longer than a normal election.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// The grace period of a leader that may not have noticed its successor. It is short, because the
-/// successor does not get the keepalives that this replica confirms.
+/// Grace period for a leader that may have been deposed without noticing. It's short because the
+/// keepalives it acknowledges never reach the new leader.
 const LEADER_GRACE: Duration = Duration::from_millis(300);
 
-/// How long the answer of another replica counts. So one lost answer brings no client back.
+/// How long a peer's status stays valid, so that one lost response doesn't bring clients back.
 const PEER_STATUS_TTL: Duration = Duration::from_secs(2);
 
 /// Whether this replica can serve.
@@ -23,21 +24,23 @@ const PEER_STATUS_TTL: Duration = Duration::from_secs(2);
 pub enum Serving {
     #[default]
     Yes,
-    /// Clients must use another replica. The current replicas follow this leader.
+    /// Clients must use another replica. `leader` is the leader that up-to-date peers are
+    /// following.
     No { leader: ReplicaId },
 }
 
-/// Observations of this replica and the others. All times count from one instant.
+/// Tracks whether this replica and its peers are current. Times are relative to an arbitrary fixed
+/// origin.
 #[derive(Debug, Default)]
 pub struct ServingCheck {
-    /// The end of the grace period. `None` while this replica is current.
+    /// When the grace period ends, or `None` while this replica is current.
     grace_deadline: Option<Duration>,
-    /// When another replica was last current, and its leader.
+    /// When a peer was last seen to be current, and the leader it reported.
     other: Option<(Duration, ReplicaId)>,
 }
 
 impl ServingCheck {
-    /// Records the state of this replica. Returns whether the other replicas must be asked.
+    /// Records this replica's state and returns whether to poll its peers.
     pub fn observe(&mut self, now: Duration, is_current: bool, is_leader: bool) -> bool {
         if is_current {
             *self = Self::default();
@@ -48,7 +51,7 @@ impl ServingCheck {
         grace_deadline <= now
     }
 
-    /// Records that another replica is current, with a leader that is not this replica.
+    /// Records that a peer is current and following a leader other than this replica.
     pub fn record_current_peer(&mut self, now: Duration, leader: ReplicaId) {
         self.other = Some((now, leader));
     }

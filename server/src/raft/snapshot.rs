@@ -1,4 +1,4 @@
-//! Work on snapshots that takes too long for a round: encode, write, and read to send.
+//! Snapshot encoding and I/O, which are too slow to run on the Raft thread.
 
 use std::sync::Arc;
 
@@ -11,8 +11,10 @@ use crate::raft::storage::error::StorageError;
 use crate::raft::storage::records::SnapshotFile;
 use crate::raft::storage::snapshot_files::SnapshotFiles;
 
-/// The content of a snapshot. It is cheap to create, because the registry shares its data until it
-/// changes. Encoding it takes time and can be done on any thread.
+/// The state to snapshot.
+///
+/// Creating a job is cheap because the registry is copy-on-write. Encoding is slow, but can run on
+/// any thread.
 #[derive(Debug)]
 pub struct SnapshotJob {
     pub(super) members: Arc<Members>,
@@ -21,7 +23,7 @@ pub struct SnapshotJob {
 }
 
 impl SnapshotJob {
-    /// The index of the last entry that it contains.
+    /// Returns the last log index that the snapshot covers.
     pub fn index(&self) -> u64 {
         self.registry.applied().index
     }
@@ -42,7 +44,7 @@ impl SnapshotJob {
     }
 }
 
-/// Work on a snapshot file. It can run on any thread.
+/// A snapshot read or write that can run on any thread.
 #[derive(Debug)]
 pub struct SnapshotTask {
     pub(super) number: u64,
@@ -52,12 +54,12 @@ pub struct SnapshotTask {
 
 #[derive(Debug)]
 pub(super) enum SnapshotWork {
-    /// Encode and write a snapshot of this replica.
+    /// Encode and write a local snapshot.
     Write(SnapshotJob),
     Read(Box<Message>, SnapshotFile),
 }
 
-/// The result of a task.
+/// The result of a [`SnapshotTask`].
 #[derive(Debug)]
 pub struct SnapshotTaskDone {
     pub(super) number: u64,

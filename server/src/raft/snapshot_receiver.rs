@@ -5,22 +5,22 @@ use prost::Message as _;
 use raft::eraftpb::Message;
 use trimtab_proto::internal::v1::SnapshotHead;
 
-/// Maximum size of a snapshot, in bytes. It is far above the quota of the registry, so that new
-/// replicas can always join.
+/// Maximum snapshot size. This is far above the registry's quota so that new replicas can always
+/// join.
 pub const SNAPSHOT_BYTES_MAX: u64 = 1 << 36;
 
-/// Maximum memory that is reserved before the first chunk arrives.
+/// Maximum buffer size to preallocate before any data arrives.
 const RESERVED_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    #[error("the snapshot's head carries no snapshot message")]
+    #[error("the snapshot header does not contain a snapshot message")]
     NoMessage,
-    #[error("the snapshot has {claimed} bytes, at most {SNAPSHOT_BYTES_MAX} are allowed")]
+    #[error("snapshot too large ({claimed} bytes, limit {SNAPSHOT_BYTES_MAX})")]
     TooLarge { claimed: u64 },
-    #[error("the snapshot has {claimed} bytes, and {received} were received")]
+    #[error("snapshot length mismatch: expected {claimed} bytes, received {received}")]
     Length { claimed: u64, received: u64 },
-    #[error("the snapshot's checksum does not match its bytes")]
+    #[error("snapshot checksum mismatch")]
     Checksum,
 }
 
@@ -33,7 +33,7 @@ pub struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    /// Starts with the head. [`super::handle::Handle::check_receiver`] has checked its receiver.
+    /// Starts a transfer from a header that has passed [`super::handle::Handle::check_receiver`].
     pub fn new(head: SnapshotHead) -> Result<Self, TransferError> {
         if head.data_length > SNAPSHOT_BYTES_MAX {
             return Err(TransferError::TooLarge {
@@ -55,7 +55,7 @@ impl SnapshotReceiver {
         })
     }
 
-    /// Adds the next chunk.
+    /// Appends the next chunk.
     pub fn push(&mut self, chunk: &Bytes) -> Result<(), TransferError> {
         let received = self.data.len() as u64 + chunk.len() as u64;
         if received > self.claimed {
@@ -68,7 +68,8 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// The complete message, for [`super::handle::Handle::install`].
+    /// Verifies the length and checksum, and returns the message to pass to
+    /// [`super::handle::Handle::install`].
     pub fn finish(mut self) -> Result<Message, TransferError> {
         let received = self.data.len() as u64;
         if received != self.claimed {
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_with_missing_or_changed_chunks_is_refused() {
+    fn snapshot_with_missing_or_changed_chunks_is_rejected() {
         let mut receiver = SnapshotReceiver::new(head(b"abcdef")).expect("begins");
         receiver.push(&Bytes::from_static(b"abc")).expect("fits");
         assert!(matches!(
@@ -130,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_head_without_message_or_with_huge_size_is_refused() {
+    fn snapshot_head_without_message_or_with_huge_size_is_rejected() {
         let none = SnapshotHead::default();
         assert_eq!(
             SnapshotReceiver::new(none).err(),

@@ -1,4 +1,4 @@
-//! The thread that encodes, writes and reads snapshots, so that no round waits for it.
+//! A background thread that encodes, writes and reads snapshots without blocking Raft.
 
 use std::io;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -7,11 +7,11 @@ use std::thread::{self, JoinHandle};
 use super::snapshot::SnapshotTask;
 use crate::raft::request::Input;
 
-/// Maximum number of waiting tasks. There is one at a time.
+/// Task queue capacity. Tasks are issued one at a time.
 const TASKS_MAX: usize = 1;
 
-/// Starts the thread. It sends its results to `inputs`. It ends when the sender of tasks or the
-/// receiver of `inputs` is dropped.
+/// Spawns the snapshot thread, which sends its results to `inputs` and exits when either channel
+/// closes.
 pub(super) fn start(
     inputs: SyncSender<Input>,
 ) -> io::Result<(SyncSender<SnapshotTask>, JoinHandle<()>)> {

@@ -34,13 +34,14 @@ use crate::raft::storage::store::Storage;
 use crate::raft::transport::Peers;
 use crate::tasks::panic_message;
 
-/// Maximum number of inputs in the queue. Part of it is reserved for other replicas, so that
-/// heartbeats get through whatever the number of callers.
+/// Input queue capacity. It exceeds the client request limit so that peer heartbeats get through
+/// under any client load.
 const INPUTS_MAX: usize = CALLER_INPUTS_MAX + RESERVED_SLOTS + 1_024;
 
-/// The file in the data directory with the message of [`FatalError::Diverged`]. It prevents the
-/// next start. Otherwise a supervisor would restart the replica until a snapshot of the leader
-/// replaces its data.
+/// Marker file containing the [`FatalError::Diverged`] message.
+///
+/// Its presence blocks startup. A supervisor would otherwise keep restarting the replica until a
+/// snapshot from the leader overwrote its data.
 const DIVERGED_FILE: &str = "diverged";
 
 #[derive(Debug, thiserror::Error)]
@@ -49,19 +50,20 @@ pub enum StartError {
     Storage(#[from] StorageError),
     #[error(transparent)]
     Fatal(#[from] FatalError),
-    #[error("the log cannot be used: {0}; run the version that wrote it")]
+    #[error("failed to load the log: {0}; run the version that wrote it")]
     Log(#[from] MessageError),
-    #[error("replica {id} cannot start: its data directory belongs to no cluster yet")]
+    #[error("replica {id} cannot start: its data directory does not belong to a cluster yet")]
     NotBootstrapped { id: ReplicaId },
-    #[error("{reason}. It does not start from this directory while {} exists", .file.display())]
+    #[error("{reason}. The replica won't start from this directory while {} exists", .file.display())]
     Diverged { reason: String, file: PathBuf },
-    #[error("cannot start the Raft thread: {0}")]
+    #[error("failed to start the Raft thread: {0}")]
     Thread(#[from] std::io::Error),
 }
 
-/// Starts a replica from its data directory, after [`found`] or [`join`] have initialized it. The
-/// listener gets the registry of the snapshot before this returns. The thread applies the entries
-/// after it. A replica without other voters leads at once.
+/// Starts the Raft thread from a data directory initialized by [`bootstrap`] or [`join`].
+///
+/// The listener receives the snapshot's registry before this returns, and later entries are applied
+/// in the background. A sole voter becomes the leader immediately.
 pub fn start<O: ApplyListener + Send + 'static>(
     config: ReplicaConfig,
     storage: Storage,
@@ -83,8 +85,8 @@ pub fn start<O: ApplyListener + Send + 'static>(
     let reports = inputs.clone();
     let streams = peers.open_streams(move |report| {
         let queued = reports.try_send(Input::Report(report));
-        // Only a report that met a full queue is worth repeating. A closed queue will never take
-        // it.
+        // Only ask for a retry if the queue is full, since a closed queue will never accept the
+        // report.
         !matches!(queued, Err(TrySendError::Full(_)))
     });
 
@@ -98,9 +100,8 @@ pub fn start<O: ApplyListener + Send + 'static>(
     let (status, status_receiver) = watch::channel(ready_handler.status());
     let registry = ready_handler.registry();
 
-    // A stall must be detected before the others can elect a new leader. They wait an election
-    // timeout after the last heartbeat, which may have been sent one heartbeat interval before the
-    // stall began.
+    // A stall must be detected before peers can elect a new leader. Their election timeout runs
+    // from the last heartbeat, which may precede the stall by up to one heartbeat interval.
     let stall_limit_ticks = config.election_ticks.saturating_sub(config.heartbeat_ticks);
     let stall_limit = config.tick_interval * u32::try_from(stall_limit_ticks).unwrap_or(u32::MAX);
     let shared = Arc::new(Shared::new(stall_limit));
@@ -140,9 +141,10 @@ pub fn start<O: ApplyListener + Send + 'static>(
     }))
 }
 
-/// Runs the loop to its end and publishes the reason. The Raft library panics at a broken
-/// invariant, so a panic is published like any other fatal error. `Node::failed` returns that
-/// error, and `trimtab serve` then shuts the replica down in order and exits.
+/// Runs the Raft loop to completion and publishes any fatal error.
+///
+/// The `raft` crate panics on invariant violations, so panics are reported as fatal errors too.
+/// `Node::failed` returns the error, and `trimtab serve` then shuts down gracefully.
 fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
     let ended = catch_unwind(AssertUnwindSafe(|| raft_loop.run()))
         .unwrap_or_else(|panic| Err(FatalError::Panicked(panic_message(panic.as_ref()))));
@@ -151,7 +153,7 @@ fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
         let directory = raft_loop.ready_handler.parts().store.path();
         let file = directory.join(DIVERGED_FILE);
         if let Err(error) = replace_file(&file, diverged.to_string().as_bytes()) {
-            tracing::warn!(%error, "cannot write to the data directory");
+            tracing::warn!(%error, "failed to write the diverged marker file");
         }
     }
 
@@ -170,7 +172,7 @@ fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
     raft_loop.ready_handler.ended(&last);
 }
 
-/// Initializes an empty data directory for a founder of a new cluster. All founders write the same
+/// Initializes an empty data directory for a new cluster. Every initial member writes the same
 /// state.
 pub fn bootstrap(
     storage: &mut Storage,
@@ -183,8 +185,8 @@ pub fn bootstrap(
     )
 }
 
-/// Initializes an empty data directory for a replica that was added to a running cluster. The
-/// leader sends it a snapshot.
+/// Initializes an empty data directory for a replica joining a running cluster, whose leader will
+/// send it a snapshot.
 pub fn join(storage: &mut Storage, cluster_id: u64) -> Result<(), StartError> {
     initialize(storage, cluster_id, join_state())
 }
@@ -196,6 +198,6 @@ fn initialize(
 ) -> Result<(), StartError> {
     storage.bootstrap(cluster_id, &state.snapshot, &state.hard_state)?;
     let path = storage.path().display();
-    tracing::info!(cluster = format!("{cluster_id:016x}"), %path, "new replica");
+    tracing::info!(cluster = format!("{cluster_id:016x}"), %path, "initialized a new replica");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The state of a replica in consensus: role, term, leader, indexes.
+//! A replica's consensus status: its role, term, leader and log indexes.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -9,59 +9,60 @@ use super::membership::Members;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It follows a leader, or waits for one.
+    /// Following a leader or waiting for one.
     Follower,
     Candidate,
     Leader,
 }
 
-/// The state of a replica after its last round.
+/// A replica's consensus status as of its last round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConsensusStatus {
     pub id: ReplicaId,
     pub role: Role,
     pub term: u64,
-    /// The current leader, which may be this replica. 0 if none is known. A leader that has lost
-    /// its quorum, or a follower that has lost its leader, shows 0 after an election timeout.
+    /// The current leader, which may be this replica, or `ReplicaId::NONE` if unknown. Cleared an
+    /// election timeout after a leader loses quorum or a follower loses its leader.
     pub leader_id: ReplicaId,
-    /// Members that answered this leader within two election timeouts. Empty on other replicas.
+    /// Members that have responded within two election timeouts. Only populated on the leader.
     pub followers: Vec<ReplicaId>,
-    /// Members that lack committed entries, and have stored none for 10 seconds. Empty on other
-    /// replicas.
+    /// Members that are behind the commit index and have made no progress for 10 seconds. Only
+    /// populated on the leader.
     pub stuck_followers: Vec<ReplicaId>,
-    /// The leader has more entries, and this replica has stored none for an election timeout.
+    /// Whether this replica is behind the leader and has made no progress for an election timeout.
     pub is_stuck: bool,
-    /// The leader whose log contradicted the committed entries of this replica within the last
-    /// minute.
+    /// The leader whose log conflicted with this replica's committed entries within the last 120
+    /// election timeouts (one minute by default).
     pub contradicted_by: Option<ReplicaId>,
-    /// This replica leads and has applied everything that was committed before its term.
+    /// Whether this replica is the leader and has applied everything committed before its term.
     pub is_caught_up_leader: bool,
-    /// The last index known to be committed.
+    /// The highest index known to be committed.
     pub commit: u64,
-    /// The last index applied here.
+    /// The highest index applied locally.
     pub applied: u64,
-    /// The last index in the latest snapshot.
+    /// The last index covered by the latest snapshot.
     pub snapshot_index: u64,
     /// The size of the latest snapshot, in bytes.
     pub snapshot_bytes: u64,
-    /// When the latest snapshot was taken or received. `None` if that was before this start.
+    /// When the latest snapshot was taken or received, or `None` if it predates this process.
     pub snapshot_time: Option<SystemTime>,
-    /// Whether the registry was, at any time since this start, as new as the leader's. Before that
-    /// it must not be served.
+    /// Whether the registry has caught up with the leader since startup. It must not be served
+    /// until then.
     pub caught_up: bool,
-    /// The members, and which of them vote.
+    /// The members and their Raft roles.
     pub members: Arc<Members>,
-    /// Messages from peers that were dropped because the queue was full.
+    /// Number of peer messages dropped because the queue was full.
     pub dropped_messages: u64,
-    /// The disk failed: what failed, and what the replica still does. It returns to consensus when
-    /// the disk works again. `leader_id` is then the sender of the last heartbeat.
+    /// Describes the disk failure that has suspended Raft, if any. Until the disk recovers,
+    /// `leader_id` is the sender of the last heartbeat.
     pub halted: Option<String>,
-    /// The process was paused for so long that another replica may lead, and no leader has answered
-    /// since. The registry may be outdated.
+    /// Whether the process stalled long enough to miss an election and hasn't confirmed the leader
+    /// since. If so, the registry may be stale.
     pub was_stalled: bool,
-    /// This replica was removed. It runs until a majority of the others know that.
+    /// Whether this replica has been removed. It keeps running until a majority confirms the
+    /// removal.
     pub removed: bool,
-    /// Why the replica has stopped for good.
+    /// The fatal error that stopped the replica, if any.
     pub fatal: Option<String>,
 }
 
@@ -70,13 +71,13 @@ impl ConsensusStatus {
         self.role == Role::Leader && self.fatal.is_none()
     }
 
-    /// Whether this replica knew a leader with a quorum within the last election timeout. Then its
-    /// registry is up to date.
+    /// Returns whether this replica has been in contact with a leader that has a quorum within the
+    /// last election timeout, which implies that its registry is up to date.
     pub fn has_leader(&self) -> bool {
         self.leader().is_some() && self.halted.is_none() && !self.was_stalled
     }
 
-    /// The current leader, if one is known.
+    /// Returns the current leader, if known.
     pub fn leader(&self) -> Option<ReplicaId> {
         let is_known = self.leader_id != ReplicaId::NONE && self.fatal.is_none();
         is_known.then_some(self.leader_id)

@@ -1,21 +1,27 @@
-//! A replica's durable state: its identity, its vote, its log and its latest snapshot.
+//! A replica's durable state: its identity, vote, log and latest snapshot.
 //!
-//! The log is a write-ahead log in segments, `00000001.wal` and so on. One round of Raft is one
-//! record, written and synced once. The first record of each segment, its head, has the rest of the
-//! state: identity, hard state, snapshot, and where the log begins. A segment gets its name when
-//! its first record is on disk. So a new segment changes all of that state at once. A snapshot is a
-//! separate file, `12345.snapshot`, written before the segment that names it. Entries and hard
-//! state are messages of the `raft` crate.
+//! # Layout
 //!
-//! A new segment is filled with a marker byte, so that a sync writes no metadata of the file
-//! system. After a power loss any sectors of the newest record may be missing on disk; they still
-//! have the marker then. A record with a wrong checksum is *torn* if one of its sectors has only
-//! the marker and nothing follows it. It was never acknowledged, and the log ends before it.
-//! Everything else is damage, zeros too, and the replica refuses to start.
+//! The write-ahead log is split into segments, starting with `00000001.wal`. Each Raft round is a
+//! single record that takes one write and one sync. Entries and hard state use the `raft` crate's
+//! protobuf encoding.
 //!
-//! After a failed write the file handle is not used again: a failed sync leaves pages in the
-//! system's cache that look written and are not (`fsync(2)`). The cache is dropped, the directory
-//! is read again, and the last record is written again.
+//! A segment's first record is a header containing the identity, hard state, snapshot reference and
+//! log start. Segments are renamed into place after being synced, so creating one updates all of
+//! this atomically. Snapshots are separate files, such as `12345.snapshot`, and are written before
+//! the segment that references them.
+//!
+//! # Crash recovery
+//!
+//! New segments are prefilled with a marker byte so that syncs don't have to update file system
+//! metadata. After a power loss, any unwritten sectors of the last record still contain the marker.
+//! A record with a bad checksum is *torn* if it has such a sector and nothing follows it. Torn
+//! records were never acknowledged and are discarded. Any other mismatch, including zeroed data, is
+//! treated as damage and prevents startup.
+//!
+//! A file handle is never reused after a failed write, because a failed `fsync(2)` can leave
+//! unwritten pages marked clean. Recovery drops the page cache, rereads the directory and rewrites
+//! the last record.
 
 pub mod disk_usage;
 pub mod error;

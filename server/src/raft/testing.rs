@@ -1,4 +1,4 @@
-//! Commands and members for the tests of this folder.
+//! Shared fixtures for Raft tests.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use trimtab_registry::timestamp::Timestamp;
 
 use super::membership::{Member, Membership};
 
-/// A registration that is never refused.
+/// Returns a valid registration command.
 pub(crate) fn register(service: &str, instance: &str) -> Command {
     Command::Register(Register {
         service: ServiceName::parse(service).expect("a name"),
@@ -37,7 +37,7 @@ pub(crate) fn register(service: &str, instance: &str) -> Command {
     })
 }
 
-/// Founders 1 to `size`, each on a data directory of its own.
+/// Returns members 1 to `size`, each with a distinct disk ID.
 pub(super) fn initial_members(size: u64) -> BTreeMap<ReplicaId, Member> {
     let member = |id: u64| Member {
         address: format!("replica-{id}:1"),
@@ -50,8 +50,8 @@ pub(super) fn initial_membership(size: u64) -> Membership {
     Membership::new(&initial_members(size), 0)
 }
 
-/// A loopback address with port 0. On Linux its host is random, so no other test gets the same
-/// address after its listener is closed.
+/// Returns a loopback address with port 0. On Linux the IP is randomized so that another test won't
+/// reuse the address after its listener closes.
 pub(crate) fn random_loopback() -> SocketAddr {
     let [a, b, c]: [u8; 3] = rand::random();
     if cfg!(target_os = "linux") {

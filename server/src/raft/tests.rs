@@ -1,4 +1,4 @@
-//! Tests of a single replica with its Raft thread. `tests/scenarios` has those of several replicas.
+//! Single-replica tests with a real Raft thread. See `tests/scenarios` for multi-replica tests.
 
 mod overload;
 mod recorder;

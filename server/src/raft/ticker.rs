@@ -1,12 +1,11 @@
-//! Turns real time into ticks for Raft. Missed ticks are dropped.
+//! Converts elapsed time into Raft ticks, dropping missed ticks.
 
 use std::time::{Duration, Instant};
 
-/// Maximum number of ticks at once. After a long pause, a process must read its waiting messages
-/// before it can conclude that the leader is silent.
+/// Maximum number of ticks per round. After a long pause, a replica must process its queued
+/// messages before concluding that the leader is gone.
 const TICK_BURST_MAX: u32 = 2;
 
-/// Turns real time into ticks.
 #[derive(Debug)]
 pub(super) struct Ticker {
     interval: Duration,
@@ -14,7 +13,7 @@ pub(super) struct Ticker {
 }
 
 impl Ticker {
-    /// Ticks every `interval` from `now` on.
+    /// Creates a ticker that fires every `interval`, starting from `now`.
     pub(super) fn new(interval: Duration, now: Instant) -> Self {
         Self {
             interval,
@@ -26,7 +25,7 @@ impl Ticker {
         self.next.saturating_duration_since(now)
     }
 
-    /// The number of ticks since the last call, at most [`TICK_BURST_MAX`]. More are dropped.
+    /// Returns the number of ticks since the last call, dropping any beyond [`TICK_BURST_MAX`].
     pub(super) fn due(&mut self, now: Instant) -> u32 {
         let mut due = 0;
         while self.next <= now && due < TICK_BURST_MAX {

@@ -1,4 +1,4 @@
-//! The environment of a Raft node: a storage and a transport.
+//! The storage and transport interfaces that a Raft node depends on.
 
 use raft::eraftpb::{HardState, Message};
 
@@ -10,7 +10,7 @@ use crate::raft::storage::recovery::PersistedState;
 use crate::raft::storage::store::{Round, Storage};
 use crate::raft::transport::stream::PeerStreams;
 
-/// Keeps the durable state of a replica. The simulation wraps [`Storage`] to inject faults.
+/// Durable storage for a replica. The simulation wraps [`Storage`] to inject faults.
 pub trait ReplicaStorage {
     fn storage(&mut self) -> &mut Storage;
 
@@ -42,15 +42,15 @@ impl ReplicaStorage for Storage {
     }
 }
 
-/// Sends messages to other replicas. Messages may be lost: Raft sends important messages again.
+/// Sends messages to other replicas. Delivery is best effort, since Raft retransmits as needed.
 pub trait Transport {
     /// Sends a message to the replica in its `to` field. Must not block.
     fn send(&mut self, message: Message);
 
-    /// Replaces the addresses and disk ids of the members.
+    /// Updates the members' addresses and disk IDs.
     fn set_members(&mut self, membership: &Membership);
 
-    /// Sends results to callers in this process.
+    /// Delivers results to proposers in this process.
     fn complete(&mut self, completions: Vec<Completion>) {
         completions.into_iter().for_each(Completion::send);
     }

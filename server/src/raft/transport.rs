@@ -1,8 +1,9 @@
-//! The connections to the other replicas: streams of Raft messages, and single requests.
+//! Peer connections for Raft messages and unary RPCs.
 //!
-//! Each peer has one long stream for Raft messages. When it is full or broken, messages are dropped
-//! and reported. Raft sends important messages again. Snapshots and requests use other connections
-//! and another runtime, so that they do not delay heartbeats.
+//! Raft messages travel over one long-lived stream per peer. If a stream is full or broken,
+//! messages are dropped and the loss is reported to Raft, which retransmits as needed. Snapshots
+//! and unary RPCs use separate connections on a separate runtime so that they can't delay Raft
+//! heartbeats.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,64 +39,65 @@ use heartbeat::PeerTable;
 use identify::identify;
 pub use identify::identify_at;
 
-/// Maximum size of a message between replicas, in bytes. Both sides set it. A batch of Raft
-/// messages has at most twice [`stream::BATCH_BYTES_MAX`] and one entry. The rest is for batches of
-/// keepalives.
+/// Maximum gRPC message size between replicas, enforced on both ends.
+///
+/// A Raft batch is at most twice [`stream::BATCH_BYTES_MAX`] plus one entry. The extra headroom is
+/// for keepalive batches.
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 
-/// How long it may take to connect. Replicas are near each other, and proposals wait for the
+/// Peer connect timeout. Kept short because replicas are close together and proposals wait on the
 /// connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval of HTTP/2 pings, and the time for an answer. Without them the kernel notices after
-/// minutes that a peer lost its power.
+/// HTTP/2 ping interval and timeout. Without pings, it takes minutes to notice that a peer has lost
+/// power.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// HTTP/2 windows large enough for a whole message in one round trip.
+/// HTTP/2 flow control windows, sized to send a full Raft batch in one round trip.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// Maximum number of senders that are not known as members. A replica that was away answers new
-/// members before it knows them.
+/// Maximum number of non-member senders to track. A replica that was down has to reply to new
+/// members before it learns that they joined.
 const NON_MEMBERS_MAX: usize = 16;
 
-/// How long a batch of keepalives may take. Meanwhile the sender collects the next one.
+/// Timeout for forwarding a keepalive batch. The next batch accumulates in the meantime.
 const FORWARD_KEEPALIVES_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reports to Raft about sent messages.
+/// Delivery feedback from the transport to Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Report {
     /// Messages to this peer were lost.
     Unreachable(ReplicaId),
-    /// The process of this peer has ended: nothing listens at its address any more. The report may
-    /// be wrong or late.
+    /// The peer's process has exited, judging by refused connections. This may be a false or late
+    /// report.
     ProcessExited(ReplicaId),
-    /// The transfer of a snapshot to this peer has ended.
+    /// A snapshot transfer to this peer succeeded or failed.
     SnapshotFinished { peer: ReplicaId, arrived: bool },
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Member {
-    /// `host:port`, as the other replicas reach it.
+    /// The `host:port` that peers connect to.
     #[prost(string, tag = 1)]
     pub address: String,
-    /// The id of the member's data directory. Never 0.
+    /// The nonzero ID of the member's data directory.
     #[prost(fixed64, tag = 2)]
     pub disk_id: u64,
 }
 
-/// This replica, as the others know it.
+/// This replica's identity, as presented to its peers.
 #[derive(Clone, Debug)]
 pub struct LocalReplica {
     pub id: ReplicaId,
     pub cluster_id: u64,
-    /// The address and disk id of this replica.
+    /// This replica's address and disk ID.
     pub contact: Member,
     pub dialer: Dialer,
 }
 
-/// The other replicas of the cluster. Cheap to clone. Clones share their state.
+/// A cheaply cloneable handle to the other replicas in the cluster.
 #[derive(Clone, Debug)]
 pub struct Peers {
     inner: Arc<Inner>,
@@ -105,42 +107,47 @@ pub struct Peers {
 struct Inner {
     local: LocalReplica,
     address_book: RwLock<AddressBook>,
-    /// Incremented when an address changes, so that the streams need not compare them.
+    /// Incremented on every address book change, so that streams can detect changes cheaply.
     changes: AtomicU64,
     table: watch::Sender<PeerTable>,
-    /// Asks for heartbeats before their time.
+    /// Triggers an early round of heartbeats.
     refresh: Notify,
-    /// Runs snapshot transfers and requests.
+    /// Runs snapshot transfers and unary RPCs.
     runtime: Runtime,
-    /// Runs the streams of Raft messages.
+    /// Runs Raft message streams.
     raft_runtime: Runtime,
 }
 
-/// One other replica.
+/// The connections to one peer.
 #[derive(Clone, Debug)]
 struct Peer {
     id: ReplicaId,
     contact: Member,
-    /// The client that carries only the stream of Raft messages.
+    /// A dedicated client for the Raft message stream.
     raft: PeerClient<Channel>,
-    /// The client for single requests.
+    /// The client for unary RPCs.
     requests: PeerClient<Channel>,
     channel: Channel,
-    /// Whether the peer failed to answer the last heartbeat or query.
+    /// Whether the last heartbeat or query to this peer failed.
     is_unresponsive: Arc<AtomicBool>,
 }
 
 impl Peer {
-    /// Whether both are clones of one value, and so use the same connections.
+    /// Returns whether `other` is a clone of this value and therefore shares its connections.
     fn is_same(&self, other: &Peer) -> bool {
         Arc::ptr_eq(&self.is_unresponsive, &other.is_unresponsive)
     }
 }
 
 impl Peers {
-    /// Creates an empty address book. `addresses` come from the configuration. They take precedence
-    /// over those in the log, which may be outdated. Must be called within a Tokio runtime. Raft
-    /// messages use `raft_runtime`, and all else the current one.
+    /// Creates a peer set with no members.
+    ///
+    /// The configured `addresses` take precedence over those in the log, which may be outdated.
+    /// Raft messages are sent on `raft_runtime`, and everything else on the current runtime.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if an address is invalid or there's no current Tokio runtime.
     pub fn new(
         local: LocalReplica,
         addresses: BTreeMap<ReplicaId, String>,
@@ -168,13 +175,13 @@ impl Peers {
         })
     }
 
-    /// Replaces the members. This replica may be among them. Does not connect yet.
+    /// Replaces the member list, skipping this replica. Connections are established lazily.
     pub fn set_members(&self, members: impl Iterator<Item = (ReplicaId, Member)>) {
         let mut address_book = self.write();
         let mut before = std::mem::take(&mut address_book.members);
         for (id, mut contact) in members.filter(|(id, _)| *id != self.inner.local.id) {
-            // The configured address overrides the one in the log, and an address that the member
-            // has announced itself overrides both.
+            // A configured address overrides the one in the log, and an address announced by the
+            // member overrides both.
             if let Some(configured) = address_book.configured.get(&id) {
                 contact.address.clone_from(configured);
             }
@@ -184,7 +191,7 @@ impl Peers {
                 contact.clone_from(announced);
             }
 
-            // A member with the same address and disk keeps its connections.
+            // Reuse existing connections if the address and disk ID are unchanged.
             let kept = before.remove(&id).filter(|peer| peer.contact == contact);
             if let Some(peer) = kept.or_else(|| self.inner.open(id, contact)) {
                 address_book.members.insert(id, peer);
@@ -202,15 +209,15 @@ impl Peers {
         self.inner.changes.fetch_add(1, Ordering::Release);
     }
 
-    /// Records the address that a replica has announced. It is a member that has moved, or a
-    /// replica that is not known yet.
+    /// Records the address announced by a sender, which may be a member that moved or a replica
+    /// that isn't known yet.
     pub fn learn_address(&self, id: ReplicaId, contact: Member, reply_to: ReplyTo) {
         let is_local =
             id == self.inner.local.id || contact.disk_id == self.inner.local.contact.disk_id;
         let update =
             |address_book: &AddressBook| address_book.classify_update(id, &contact, reply_to);
-        // Most calls change nothing, so the read lock is tried first. The address book may change
-        // before the write lock is taken, so the update is computed again below.
+        // Most calls are no-ops, so check under the read lock first. The check is repeated under
+        // the write lock in case the address book changed in between.
         if is_local
             || contact.address.is_empty()
             || update(&self.read()) == AddressUpdate::Unchanged
@@ -228,7 +235,7 @@ impl Peers {
                 let Some(peer) = self.inner.open(id, contact.clone()) else {
                     return;
                 };
-                tracing::info!(peer = id.0, address = contact.address, "a member is here");
+                tracing::info!(peer = id.0, address = contact.address, "peer address changed");
                 address_book.non_members.remove(&id);
                 address_book.announced.insert(id, contact);
                 address_book.members.insert(id, peer);
@@ -237,7 +244,7 @@ impl Peers {
                 let Some(peer) = self.inner.open(id, contact.clone()) else {
                     return;
                 };
-                tracing::info!(peer = id.0, address = contact.address, "a replica is here");
+                tracing::info!(peer = id.0, address = contact.address, "learned the address of an unknown replica");
                 if address_book.non_members.len() >= NON_MEMBERS_MAX {
                     address_book.non_members.pop_first();
                 }
@@ -252,12 +259,12 @@ impl Peers {
         self.read().members.keys().copied().collect()
     }
 
-    /// Whether the configuration has an address of this replica.
+    /// Returns whether the configuration includes an address for replica `id`.
     pub fn is_configured(&self, id: ReplicaId) -> bool {
         self.read().configured.contains_key(&id)
     }
 
-    /// The address of a replica in the configuration.
+    /// Returns the configured address for replica `id`.
     pub fn configured_address(&self, id: ReplicaId) -> Option<String> {
         self.read().configured.get(&id).cloned()
     }
@@ -269,24 +276,25 @@ impl Peers {
             .map(|peer| peer.contact.address.clone())
     }
 
-    /// The connection to another member, for its other services.
+    /// Returns a channel for calling a member's other gRPC services.
     pub fn channel(&self, id: ReplicaId) -> Result<Channel, PeerError> {
         Ok(self.peer(id)?.channel)
     }
 
-    /// The runtime of the Raft messages.
+    /// Returns the runtime dedicated to Raft messages.
     pub fn raft_runtime(&self) -> &Runtime {
         &self.inner.raft_runtime
     }
 
-    /// This replica, as the others know it.
+    /// Returns this replica's identity, as presented to its peers.
     pub fn local(&self) -> &LocalReplica {
         &self.inner.local
     }
 
-    /// Streams to the other replicas, opened when there is a message. `report` is called from
-    /// several tasks and must not block. It returns whether the report was accepted, or never will
-    /// be. The end of a snapshot is reported until it is accepted.
+    /// Returns the outbound Raft streams, each of which is opened on first use.
+    ///
+    /// `report` is called from multiple tasks and must not block. It should return `false` only if
+    /// a retry could succeed. Snapshot reports are retried until it returns `true`.
     pub fn open_streams(
         &self,
         report: impl Fn(Report) -> bool + Send + Sync + 'static,
@@ -294,7 +302,7 @@ impl Peers {
         stream::PeerStreams::new(self.clone(), Arc::new(report))
     }
 
-    /// Forwards keepalives to the leader. The cluster id is filled in.
+    /// Forwards keepalives to the leader, filling in the cluster ID.
     pub async fn forward_keepalives(
         &self,
         id: ReplicaId,
@@ -316,7 +324,7 @@ impl Peers {
         .await
     }
 
-    /// Asks another member for its identity, and what it knows of this replica.
+    /// Asks a member for its identity and what it knows about this replica.
     pub async fn identify(&self, id: ReplicaId) -> Result<IdentifyResponse, PeerError> {
         let peer = self.peer(id)?;
         let local = &self.inner.local;
@@ -338,7 +346,8 @@ impl Peers {
             .ok_or(PeerError::Unknown { id })
     }
 
-    /// The peer with this id that sent the last message, or else the member.
+    /// Returns the destination for messages to `id`: a non-member if one was the last to use that
+    /// ID, or else the member.
     fn recipient(&self, id: ReplicaId) -> Option<Peer> {
         let address_book = self.read();
         let peer = address_book
@@ -362,12 +371,13 @@ impl Peers {
 }
 
 impl Inner {
-    /// `None`, with a log line, if the address is invalid.
+    /// Creates lazy connections to a peer. Logs a warning and returns `None` if its address is
+    /// invalid.
     fn open(&self, id: ReplicaId, contact: Member) -> Option<Peer> {
         let endpoint = match endpoint(id, &contact.address) {
             Ok(endpoint) => endpoint,
             Err(error) => {
-                tracing::warn!(%error, "this replica cannot be reached");
+                tracing::warn!(%error, "ignoring a peer with an invalid address");
                 return None;
             }
         };

@@ -1,4 +1,4 @@
-//! Finds out which revisions resolvers may still have in their caches (pure).
+//! Tracks which revisions resolvers may still have cached.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use crate::adapters::dns::records::ServiceRecords;
 
 pub const TTL: Duration = Duration::from_secs(5);
 
-/// Maximum time that a response is used: its TTL, plus time for delivery and for resolvers that
-/// round to seconds.
+/// How long a response can stay in use: the TTL, plus a margin for network delay and for resolvers
+/// that round to whole seconds.
 const CACHE_LIFETIME: Duration = Duration::from_millis(5_500);
 
-/// The services that were queried within `CACHE_LIFETIME`.
+/// The services queried within the last `CACHE_LIFETIME`.
 #[derive(Debug, Default)]
 pub struct CachedResponses {
     services: HashMap<ServiceName, CacheEntry>,
@@ -26,18 +26,18 @@ struct CacheEntry {
     queried_at: Duration,
     /// The oldest revision that may be cached.
     confirmed: u64,
-    /// A newer revision, and the time at which all older responses have expired.
+    /// The next revision to confirm, and the time by which all older responses will have expired.
     pending: Option<(u64, Duration)>,
 }
 
 impl CachedResponses {
-    /// The records of the latest response about a service.
+    /// Returns the most recent records stored for `service`.
     pub fn latest(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
         let cached = self.services.get(service);
         cached.map(|cached| Arc::clone(&cached.records))
     }
 
-    /// Replaces the records of a service, if there is a cached response about it.
+    /// Replaces the stored records for `service`. Does nothing if the service isn't tracked.
     pub fn update(&mut self, service: &ServiceName, records: &Arc<ServiceRecords>) {
         if let Some(cached) = self.services.get_mut(service) {
             cached.records = Arc::clone(records);
@@ -48,7 +48,7 @@ impl CachedResponses {
         self.services.is_empty()
     }
 
-    /// Records a response. Returns whether it is the first cached response about this service.
+    /// Records that a response was sent. Returns `true` if `service` wasn't already tracked.
     pub fn record_response(
         &mut self,
         now: Duration,
@@ -72,8 +72,10 @@ impl CachedResponses {
         true
     }
 
-    /// Returns the services whose oldest cached revision changed, with that revision. It is `None`
-    /// when no response is cached any more. `latest` returns the latest revision of a service.
+    /// Expires old responses and returns the services whose oldest cached revision has changed.
+    ///
+    /// Each service is paired with that revision, or with `None` if all of its responses have
+    /// expired. `latest` looks up a service's current revision.
     pub fn expire(
         &mut self,
         now: Duration,
@@ -132,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn revisions_are_confirmed_also_while_the_service_changes_all_the_time() {
+    fn revisions_are_confirmed_under_constant_churn() {
         let catalog = Catalog::name();
         let mut cached = CachedResponses::default();
         let mut confirmed = Vec::new();

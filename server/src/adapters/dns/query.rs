@@ -1,25 +1,26 @@
-//! Parses the name of a DNS query (pure).
+//! Parses DNS query names.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hickory_server::proto::rr::Name;
 use trimtab_registry::name::{GroupName, ServiceName};
 
-/// The zone, without the final dot.
+/// The zone name, without the trailing dot.
 pub const ZONE: &str = "trimtab";
 
-/// Protocol label of SRV names: `_http._tcp.catalog.trimtab.` means `catalog.trimtab.` (RFC 2782).
+/// The protocol label in SRV names (RFC 2782). `_http._tcp.catalog.trimtab.` refers to the same
+/// service as `catalog.trimtab.`.
 const TCP: &str = "_tcp";
 
-/// gRPC clients ask for this name to find an old load-balancer protocol, which is not served.
+/// The label that gRPC clients query to discover the legacy grpclb protocol, which isn't supported.
 const GRPCLB: &str = "_grpclb";
 
-/// A parsed name.
+/// A parsed query name.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Query {
     /// The zone apex.
     Zone,
-    /// The name of an IP address, as used in SRV records.
+    /// A synthetic hostname that encodes an IP address, used as an SRV target.
     Address(IpAddr),
     /// A service or a group.
     Service(ServiceQuery),
@@ -29,22 +30,23 @@ pub enum Query {
     OtherZone,
 }
 
-/// A name of a service or group.
+/// A query for a service or one of its groups.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ServiceQuery {
     labels: Vec<String>,
-    /// The name has a protocol label. Only SRV records have such names.
+    /// Whether the name includes a `_tcp` label. Such names only have SRV records.
     pub has_protocol: bool,
 }
 
 impl Query {
-    /// Parses a name. Case is ignored.
+    /// Parses a query name, ignoring case.
     pub fn from_name(name: &Name) -> Query {
         let mut labels = Vec::with_capacity(usize::from(name.num_labels()));
         for label in name.iter() {
             match label_text(label) {
                 Some(text) => labels.push(text),
-                // An empty label marks a name that cannot exist in the zone.
+                // Use an empty label as a placeholder, so that the zone can be checked before the
+                // name is rejected.
                 None => labels.push(String::new()),
             }
         }
@@ -71,7 +73,8 @@ impl Query {
                     has_protocol: true,
                 })
             }
-            // Resolvers with query minimization ask for this name first (RFC 9156).
+            // Resolvers that use QNAME minimization (RFC 9156) query `_tcp.SERVICE` before the full
+            // SRV name.
             [protocol, _, ..] if protocol == TCP => Query::Service(ServiceQuery {
                 labels: labels.split_off(1),
                 has_protocol: true,
@@ -85,8 +88,7 @@ impl Query {
 }
 
 impl ServiceQuery {
-    /// The service, and the group if the name is `GROUP.SERVICE`. `None`: no service can have this
-    /// name.
+    /// Parses the name as `SERVICE` or `GROUP.SERVICE`, returning `None` if either part is invalid.
     pub fn parse(&self) -> Option<(ServiceName, Option<GroupName>)> {
         let (service, group) = self.labels.split_last()?;
         let service = ServiceName::parse(service).ok()?;
@@ -97,7 +99,7 @@ impl ServiceQuery {
     }
 }
 
-/// The label for an IP address in SRV records: `ip-10-0-0-7` or `ip6-fd00-0-0-0-0-0-0-7`.
+/// Encodes an IP address as a DNS label, such as `ip-10-0-0-7` or `ip6-fd00-0-0-0-0-0-0-7`.
 pub fn address_label(address: IpAddr) -> String {
     match address {
         IpAddr::V4(ip) => {
@@ -122,7 +124,7 @@ fn parse_address(label: &str) -> Option<IpAddr> {
     (address_label(address.into()) == label).then_some(address.into())
 }
 
-/// The label in lower case. `None` if it has characters that no name can have.
+/// Returns the label in lowercase, or `None` if it contains invalid characters.
 fn label_text(label: &[u8]) -> Option<String> {
     let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
     if !label.iter().all(is_allowed) {
@@ -171,7 +173,7 @@ mod tests {
         for elsewhere in [".", "catalog.", "catalog.trimtab.example."] {
             assert_eq!(query(elsewhere), Query::OtherZone);
         }
-        // One label with a dot in it.
+        // The escaped dot makes `v1.2` a single label.
         assert_eq!(query("v1\\.2.catalog.trimtab."), Query::NotFound);
         assert_eq!(query("*.trimtab."), Query::NotFound);
         assert_eq!(parse("catalog-.trimtab."), "nothing");

@@ -1,4 +1,4 @@
-//! Addresses and weights of one service for DNS (pure).
+//! The addresses and weights from which a service's DNS responses are built.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,13 +11,13 @@ use trimtab_registry::view::ServiceView;
 use crate::adapters::dns::srv::{self, Candidate, Recipient, Selection};
 use crate::callers::views::fallback::{Coverage, CoveredGroup};
 
-/// Maximum number of addresses in a response. 8 of either family fit into every UDP response.
+/// Maximum number of addresses per response. Eight A or AAAA records always fit in a UDP response.
 pub const ADDRESSES_MAX: usize = 8;
 
-/// The records of a service at one revision.
+/// A service's DNS records at one revision.
 #[derive(Debug)]
 pub struct ServiceRecords {
-    /// The revision of its view.
+    /// The revision of the view that the records were built from.
     pub revision: u64,
     groups: Vec<Group>,
 }
@@ -26,7 +26,7 @@ pub struct ServiceRecords {
 struct Group {
     name: GroupName,
     weight: u64,
-    /// Each address once, with the sum of its instances' capacity.
+    /// Unique addresses, each paired with the total capacity of the instances that share it.
     v4: Vec<(IpAddr, u64)>,
     v6: Vec<(IpAddr, u64)>,
     candidates: Vec<Candidate>,
@@ -40,7 +40,7 @@ pub enum Family {
 }
 
 impl ServiceRecords {
-    /// Reads the records from a view.
+    /// Builds the records for a view.
     pub fn from_view(view: &ServiceView) -> ServiceRecords {
         let coverage = Coverage::new(view);
         ServiceRecords {
@@ -49,22 +49,24 @@ impl ServiceRecords {
         }
     }
 
-    /// Whether the service has this group. Case is ignored.
+    /// Returns whether the service has this group, ignoring case.
     pub fn has_group(&self, group: &GroupName) -> bool {
         self.groups
             .iter()
             .any(|known| known.name.eq_ignore_case(group))
     }
 
-    /// Whether the name of a group ends with a dot and this name. Case is ignored.
+    /// Returns whether any group name is a subdomain of `group`, as `v1.2` is of `2`. Ignores case.
     pub fn has_subdomain(&self, group: &GroupName) -> bool {
         let suffix = format!(".{group}").to_ascii_lowercase();
         let has_suffix = |name: &GroupName| name.as_str().to_ascii_lowercase().ends_with(&suffix);
         self.groups.iter().any(|known| has_suffix(&known.name))
     }
 
-    /// Addresses of the group `group_filter`, or of one group that is chosen at random by weight. The first
-    /// address is chosen at random by capacity, because most callers use only that.
+    /// Returns a random sample of one group's addresses.
+    ///
+    /// The group is `group_filter` if given, or else a weighted random choice. Most callers only
+    /// use the first address, so that one is chosen in proportion to capacity.
     pub fn addresses(
         &self,
         group_filter: Option<&GroupName>,
@@ -75,7 +77,8 @@ impl ServiceRecords {
             [] => 0,
             _ => group.weight_for(group_filter),
         };
-        // The choice fails when all weights are 0.
+        // `choose_weighted` fails if every weight is 0, which means there are no matching
+        // addresses.
         let Ok(group) = self.groups.choose_weighted(rng, weight) else {
             return Vec::new();
         };
@@ -96,7 +99,7 @@ impl ServiceRecords {
             .collect()
     }
 
-    /// The SRV records of the group `group_filter`, or of all groups with weight.
+    /// Selects SRV records from `group_filter` if given, or else from all groups that have weight.
     pub fn targets(&self, group_filter: Option<&GroupName>, recipient: Recipient) -> Selection {
         let groups = self
             .groups
@@ -139,7 +142,8 @@ impl Group {
         }
     }
 
-    /// A query for a group ignores its weight.
+    /// Returns the group's weight for a query. Queries for a specific group ignore the route's
+    /// weights.
     fn weight_for(&self, group_filter: Option<&GroupName>) -> u64 {
         match group_filter {
             Some(group) => u64::from(self.name.eq_ignore_case(group)),

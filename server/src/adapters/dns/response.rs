@@ -1,4 +1,4 @@
-//! Builds the records of a DNS response (pure).
+//! Builds DNS responses.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,34 +14,35 @@ use crate::adapters::dns::query::{Query, ServiceQuery, ZONE};
 use crate::adapters::dns::records::{Family, ServiceRecords};
 use crate::adapters::dns::srv::{Recipient, Selection, Target};
 
-/// TTL of all records in seconds, also of negative answers.
+/// TTL for all records and negative responses, in seconds.
 const TTL: u32 = cached_responses::TTL.as_secs() as u32;
 
-/// Timers for secondary servers, in seconds. There are no secondary servers.
+/// The SOA refresh, retry and expire timers, in seconds. They have no effect, since the zone has no
+/// secondary servers.
 const REFRESH: i32 = 3_600;
 
 #[derive(Debug, Default, PartialEq)]
 pub struct Response {
     pub code: ResponseCode,
     pub answers: Vec<Record>,
-    /// The SOA record of a negative answer. It has the TTL of that answer.
+    /// For a negative response, the SOA record that determines how long it may be cached.
     pub authorities: Vec<Record>,
-    /// Addresses of the hosts in SRV records.
+    /// Address records for the SRV targets.
     pub additionals: Vec<Record>,
-    /// Whether a response over TCP would have more answers.
+    /// Whether retrying over TCP would return more answers.
     pub is_truncated: bool,
 }
 
 /// The zone as served by one replica.
 #[derive(Clone, Debug)]
 pub struct Zone {
-    /// Address of the name server, unless it listens on all addresses.
+    /// The name server's address, or `None` if it listens on a wildcard address.
     pub address: Option<IpAddr>,
-    /// The latest revision, used as serial number.
+    /// The latest revision, used as the SOA serial number.
     pub revision: u64,
 }
 
-/// The service or group that a name means.
+/// The service or group that a query name resolves to.
 struct Match {
     records: Arc<ServiceRecords>,
     group: Option<GroupName>,
@@ -60,7 +61,7 @@ impl Response {
 }
 
 impl Zone {
-    /// Answers a query. `find` returns the records of a service.
+    /// Answers a query, using `find` to look up a service's records.
     pub fn answer(
         &self,
         name: &Name,
@@ -76,7 +77,7 @@ impl Zone {
                 ..Response::default()
             },
             Query::NotFound => self.negative(ResponseCode::NXDomain),
-            // Minimal answer to ANY (RFC 8482).
+            // Respond to ANY queries with a single record, as RFC 8482 allows.
             Query::Zone if record_type == RecordType::ANY => respond(vec![self.soa()]),
             Query::Zone => respond(match record_type {
                 RecordType::SOA => vec![self.soa()],
@@ -128,7 +129,7 @@ impl Zone {
             Some(Record::from_rdata(target.host.clone(), TTL, address))
         });
         let mut additionals: Vec<Record> = glue.collect();
-        // Hosts with several ports are adjacent.
+        // Targets are sorted by host, so duplicates from a host with several ports are adjacent.
         additionals.dedup();
 
         let srv = |(target, weight): (Target, u16)| {
@@ -141,7 +142,7 @@ impl Zone {
         }
     }
 
-    /// A response with records for `name`, or an empty one.
+    /// Builds a response with the given records for `name`, or a NODATA response if there are none.
     fn respond(&self, name: &Name, data: Vec<RData>) -> Response {
         if data.is_empty() {
             return self.negative(ResponseCode::NoError);
@@ -162,7 +163,7 @@ impl Zone {
     }
 
     fn soa(&self) -> RData {
-        // Serial numbers wrap around (RFC 1982).
+        // Truncation is safe because serial numbers wrap around (RFC 1982).
         let serial = self.revision as u32;
         RData::SOA(SOA::new(
             zone(),
@@ -176,7 +177,7 @@ impl Zone {
     }
 }
 
-/// Finds the service or group that a name stands for.
+/// Resolves a query to a service or group, or returns the code for a negative response.
 fn find_service(
     lookup: &ServiceQuery,
     find: impl Fn(&ServiceName) -> Option<Arc<ServiceRecords>>,
@@ -184,7 +185,8 @@ fn find_service(
     let (service, group) = lookup.parse().ok_or(ResponseCode::NXDomain)?;
     let records = find(&service).ok_or(ResponseCode::NXDomain)?;
     match group {
-        // `2.catalog` has no records, but `v1.2.catalog` below it exists.
+        // If `v1.2.catalog` exists, then `2.catalog` is an empty non-terminal and must get NODATA
+        // rather than NXDOMAIN.
         Some(group) if !records.has_group(&group) => {
             if records.has_subdomain(&group) {
                 Err(ResponseCode::NoError)

@@ -1,4 +1,4 @@
-//! The DNS server: its sockets, and the acks of resolvers.
+//! The DNS server, which handles queries and acknowledges revisions on behalf of resolvers.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -29,17 +29,17 @@ use crate::callers::kind::CallerKind;
 use crate::net::admission::limits::DNS_QUERY_BYTES_MAX;
 use crate::net::admission::rejection::RejectionMetrics;
 
-/// Maximum size of a UDP response that most networks deliver unfragmented (DNS Flag Day 2020). A
-/// client that needs more records retries over TCP.
+/// Maximum UDP response size, chosen to avoid fragmentation on most networks (DNS Flag Day 2020).
+/// Clients that need more records retry over TCP.
 const DATAGRAM_BYTES_MAX: u16 = 1_232;
 
-/// Interval at which expired responses are detected.
+/// How often to check for expired responses.
 const EXPIRE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How many ports to try for port 0: one must be free for both UDP and TCP.
+/// Maximum number of attempts to find an ephemeral port that is free for both UDP and TCP.
 const BIND_ATTEMPTS_MAX: usize = 16;
 
-/// Bound sockets that are not served yet.
+/// A DNS server that is bound but not yet serving.
 #[derive(Debug)]
 pub struct DnsServer {
     udp: udp::Socket,
@@ -48,7 +48,7 @@ pub struct DnsServer {
 }
 
 impl DnsServer {
-    /// Binds UDP and TCP to one address.
+    /// Binds a UDP socket and a TCP listener to the same address.
     pub async fn bind(address: SocketAddr) -> io::Result<DnsServer> {
         let mut attempts = 1;
         loop {
@@ -89,7 +89,7 @@ impl DnsServer {
         let datagram: SizeMax = |request| request.max_payload().min(DATAGRAM_BYTES_MAX);
 
         info!(address = %self.address, "serving DNS");
-        // When the replica stops, open queries are dropped. Their resolvers ask another replica.
+        // In-flight queries are dropped on shutdown, since resolvers retry on another replica.
         tokio::select! {
             () = stop.cancelled() => {}
             () = handler.expire_responses() => {}
@@ -99,7 +99,7 @@ impl DnsServer {
     }
 }
 
-/// The maximum size of the response to a request, in bytes.
+/// Computes the maximum response size for a request, in bytes.
 type SizeMax = fn(&Message) -> u16;
 
 #[derive(Debug)]
@@ -107,12 +107,12 @@ struct Handler {
     address: Option<IpAddr>,
     components: Components,
     resolvers: Mutex<Resolvers>,
-    /// This lock is held while records are built. For a large service that takes milliseconds, so
-    /// other threads wait for the result instead of building the same records.
+    /// Held while building records. That takes milliseconds for a large service, so other threads
+    /// wait for the result instead of duplicating the work.
     build_lock: Mutex<()>,
 }
 
-/// All resolvers count as one caller, because DNS does not identify them.
+/// Tracks all resolvers as a single caller, because DNS has no way to identify them.
 #[derive(Debug, Default)]
 struct Resolvers {
     cached: CachedResponses,
@@ -120,8 +120,10 @@ struct Resolvers {
 }
 
 impl Handler {
-    /// The records for a response about this service. The resolvers become a caller of the service,
-    /// so that changes wait until their cached responses have expired.
+    /// Returns a service's records and registers the resolvers as one of its callers.
+    ///
+    /// From then on, changes to the service aren't acknowledged until cached responses have
+    /// expired.
     fn find(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
         let latest = self.latest(service)?;
         let mut resolvers = self.resolvers();
@@ -135,14 +137,14 @@ impl Handler {
         let callers = &self.components.callers.connected;
         let connection = *resolvers.connection.get_or_insert_with(|| {
             let id = self.components.cluster.id;
-            let name = format!("answers are kept for {} s", TTL.as_secs());
+            let name = format!("resolvers (TTL {}s)", TTL.as_secs());
             callers.connect(format!("dns-{id}"), name, caller_kind())
         });
         callers.subscribe(connection, service.clone());
         drop(resolvers);
 
-        // A change that was made before the subscription has not waited for the resolvers. So the
-        // records are read again, to be sure that the response contains that change.
+        // A change made just before the subscription didn't wait for the resolvers' ack. Reread the
+        // records to make sure that the response includes it.
         let latest = self.latest(service)?;
         let mut resolvers = self.resolvers();
         resolvers
@@ -184,7 +186,7 @@ impl Handler {
         }
     }
 
-    /// Sends the acks of resolvers whose older responses have expired.
+    /// Acknowledges each revision for which all older responses have expired.
     fn confirm_expired(&self) {
         let views = &self.components.callers.views;
         let callers = &self.components.callers.connected;
@@ -238,7 +240,7 @@ impl Handler {
             return error_response(ResponseCode::Refused);
         }
 
-        // After SERVFAIL, resolvers ask another replica.
+        // SERVFAIL makes resolvers try another replica.
         let cluster = &self.components.cluster;
         if cluster.require_serving().is_err() || cluster.require_settled().is_err() {
             return error_response(ResponseCode::ServFail);
@@ -258,16 +260,18 @@ impl Handler {
         )
     }
 
-    /// The encoded response to a query. Other messages get `None`, because two servers that answer
-    /// responses could send messages to each other for ever.
+    /// Handles a raw DNS message and returns the encoded response.
+    ///
+    /// Returns `None` for anything other than a query, since replying to responses could trap two
+    /// servers in an endless loop.
     fn handle_message(&self, query: &[u8], from: IpAddr, size_max: SizeMax) -> Option<Vec<u8>> {
         let header = Header::from_bytes(query).ok()?.metadata;
         if header.message_type != MessageType::Query {
             return None;
         }
 
-        // A query that is too large or cannot be decoded is treated as a query without a question,
-        // so that it gets an error response.
+        // Treat an oversized or malformed query as having no question, which produces an error
+        // response.
         let decoded = if query.len() <= DNS_QUERY_BYTES_MAX {
             Message::from_vec(query).ok()
         } else {
@@ -310,7 +314,7 @@ impl Handler {
         message.authorities = response.authorities;
         message.additionals = response.additionals;
 
-        // The encoder leaves out the additional records that do not fit.
+        // The encoder omits any additional records that don't fit.
         let mut bytes = Vec::new();
         let mut encoder = BinEncoder::new(&mut bytes);
         encoder.set_max_size(size_max);
@@ -320,10 +324,10 @@ impl Handler {
     }
 }
 
-/// All resolvers of a replica count as one caller.
+/// Describes the single caller that represents all of this replica's resolvers.
 fn caller_kind() -> CallerKind {
     let profile = CallerProfile {
-        // A resolver uses an answer for its TTL, and the ack follows a moment later.
+        // The ack comes shortly after the TTL expires, so twice the TTL is a safe bound.
         confirms_within_seconds: 2 * TTL.as_secs() as u32,
         lacks_load_reports: true,
         follows_only_weights: true,

@@ -1,8 +1,8 @@
-//! Selects the SRV records of a response, and their weights (pure).
+//! Selects and weights the SRV records for a response.
 //!
-//! A response can have fewer records than the service has instances. The weights of its records
-//! still have the shares of the groups. The selection depends only on the view and the client, so
-//! all replicas give a client the same records.
+//! A response may only have room for some of a service's instances, in which case the weights are
+//! adjusted to preserve each group's share of traffic. Selection is deterministic for a given view
+//! and client, so a client gets the same records from every replica.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,15 +16,17 @@ use crate::adapters::dns::query::{ZONE, address_label};
 /// Maximum number of SRV records in a response.
 pub const TARGETS_MAX: usize = 128;
 
-/// Size of a record without its target: a compressed name, type, class, TTL, length, priority,
-/// weight and port.
+/// Size of an SRV record excluding its target: the compressed name, type, class, TTL, length,
+/// priority, weight and port.
 const RECORD_BYTES: usize = 18;
 
-/// HAProxy divides each weight by this number and rounds up. So weights are multiples of it, except
-/// one in each group.
+/// The granularity of SRV weights.
+///
+/// HAProxy divides each weight by 256 and rounds up. To limit the rounding error, all but one of a
+/// group's weights are multiples of this value.
 const WEIGHT_STEP: u64 = 256;
 
-/// The largest weight of a response. With larger weights, rounding changes the shares less.
+/// The value that a response's largest weight is scaled to. Large weights minimize rounding error.
 const WEIGHT_MAX: u64 = 255 * WEIGHT_STEP;
 
 /// Target of an SRV record.
@@ -32,11 +34,11 @@ const WEIGHT_MAX: u64 = 255 * WEIGHT_STEP;
 pub struct Target {
     pub host: Name,
     pub port: u16,
-    /// The IP address of the host, if the registry has it.
+    /// The host's IP address, or `None` if the instance registered with a hostname.
     pub address: Option<IpAddr>,
 }
 
-/// An instance that can be in a response.
+/// An instance that is eligible for inclusion in a response.
 #[derive(Debug)]
 pub(super) struct Candidate {
     pub(super) target: Target,
@@ -45,30 +47,30 @@ pub(super) struct Candidate {
     record_bytes: usize,
 }
 
-/// The receiver of a response.
+/// The client that a response is built for.
 #[derive(Clone, Copy, Debug)]
 pub struct Recipient {
     pub address: IpAddr,
-    /// The space for records in the response, in bytes.
+    /// Space available for records in the response, in bytes.
     pub bytes_available: usize,
 }
 
-/// The SRV records of a response.
+/// The SRV records selected for a response.
 #[derive(Debug, PartialEq)]
 pub struct Selection {
     pub targets: Vec<(Target, u16)>,
-    /// Whether a response with more space would have more records.
+    /// Whether any records were omitted for lack of space.
     pub is_truncated: bool,
 }
 
-/// A group, and the number of its records in a response.
+/// A group and the number of records allocated to it.
 struct Allocation<'a> {
     weight: u64,
     candidates: &'a [Candidate],
     count: usize,
 }
 
-/// Selects records from groups. Each group is given as its weight and its instances.
+/// Selects the SRV records for `recipient`, given each group's weight and instances.
 pub(super) fn select<'a>(
     groups: impl Iterator<Item = (u64, &'a [Candidate])>,
     recipient: Recipient,
@@ -104,11 +106,13 @@ pub(super) fn select<'a>(
     }
 }
 
-/// Divides `count` records among the groups (Adams's method). Each group gets one, the largest
-/// share first. Each further record goes to the group with the most weight for each record.
+/// Apportions `count` records among the groups using Adams's method.
+///
+/// Every group first gets one record, in descending order of weight. Each remaining record goes to
+/// the group with the highest weight per record.
 fn allocate(groups: &mut [Allocation<'_>], count: usize) {
     let priority = |group: &Allocation<'_>| {
-        // The shift keeps 16 binary places of the quotient. A group without records comes first.
+        // Fixed-point division with 16 fractional bits. Groups with no records yet take priority.
         let weight_per_record = (group.weight << 16).checked_div(group.count as u64);
         (weight_per_record.unwrap_or(u64::MAX), group.weight)
     };
@@ -122,10 +126,10 @@ fn allocate(groups: &mut [Allocation<'_>], count: usize) {
     }
 }
 
-/// Divides the weight of each group among its chosen instances, by capacity.
+/// Distributes each group's weight among its selected instances in proportion to capacity.
 fn assign_weights(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
-    // The exact weight of each record is computed first, to find the scale that makes the largest
-    // one `WEIGHT_MAX`. Instances with the same address share a record, so their weights add up.
+    // Compute exact weights first, to find the factor that scales the largest to `WEIGHT_MAX`.
+    // Instances with the same address share a record, so their weights are summed.
     let mut exact: BTreeMap<&Target, f64> = BTreeMap::new();
     for (weight, chosen) in groups {
         let per_capacity = weight / capacity(chosen) as f64;
@@ -140,8 +144,8 @@ fn assign_weights(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
     for (weight, chosen) in groups {
         let weight = (weight * scale).round() as u64;
         let total = capacity(chosen);
-        // The running sum is rounded, and not each part, so that the parts add up to the group's
-        // weight.
+        // Round the running total rather than each instance's weight, so that the results still add
+        // up to the group's weight.
         let up_to = |capacity: u64| {
             let rounded = (capacity * weight / total).next_multiple_of(WEIGHT_STEP);
             rounded.min(weight)
@@ -166,8 +170,8 @@ fn capacity(candidates: &[&Candidate]) -> u64 {
 }
 
 impl<'a> Allocation<'a> {
-    /// The instances for a client, by rendezvous hashing. An instance that comes or goes replaces
-    /// at most one other.
+    /// Picks instances for a client using rendezvous hashing, so that adding or removing an
+    /// instance changes at most one pick.
     fn choose(&self, client: u64) -> Vec<&'a Candidate> {
         let rank = |candidate: &Candidate| {
             xxh3_64_with_seed(&candidate.address_hash.to_le_bytes(), client)
@@ -188,11 +192,11 @@ impl<'a> Allocation<'a> {
 }
 
 impl Candidate {
-    /// `None` if the host name is not valid in DNS.
+    /// Returns `None` if the instance's hostname isn't a valid DNS name.
     pub(super) fn from_instance(instance: &Instance) -> Option<Candidate> {
         let target = Target::from_instance(instance)?;
-        // Targets are not compressed (RFC 2782), so each label takes its bytes and a length byte.
-        // One more byte ends the name.
+        // SRV targets aren't compressed (RFC 2782). Each label has a one-byte length prefix, and a
+        // zero byte terminates the name.
         let labels: usize = target.host.iter().map(|label| 1 + label.len()).sum();
 
         Some(Candidate {
@@ -205,7 +209,7 @@ impl Candidate {
 }
 
 impl Target {
-    /// `None` if the host name is not valid in DNS.
+    /// Returns `None` if the instance's hostname isn't a valid DNS name.
     fn from_instance(instance: &Instance) -> Option<Target> {
         if let Some(numeric) = instance.address().numeric() {
             let host = format!("{}.{ZONE}.", address_label(numeric.ip()));

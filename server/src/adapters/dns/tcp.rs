@@ -1,5 +1,6 @@
-//! Receives DNS queries over TCP. The listener of the DNS library accepts any number of
-//! connections.
+//! Serves DNS over TCP.
+//!
+//! The DNS library's own listener isn't used because it has no connection limit.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,14 +19,14 @@ use crate::net::admission::limits::DNS_CONNECTIONS_MAX;
 use crate::net::admission::rejection::{CloseReason, RejectionMetrics};
 use crate::net::eviction_pool::{EvictionPool, Owner};
 
-/// Time after which an idle connection is closed.
+/// How long a connection may stay idle before it's closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of queued responses on a connection.
 const RESPONSES_QUEUED_MAX: usize = 16;
 
-/// Answers queries until this future is dropped. Above the limit, a new connection replaces an old
-/// one.
+/// Serves queries until the future is dropped. At the connection limit, each new connection evicts
+/// an existing one.
 pub(super) async fn serve(
     mut listener: TcpListener,
     rejections: RejectionMetrics,
@@ -34,7 +35,7 @@ pub(super) async fn serve(
     let mut connections = JoinSet::new();
     let pool = EvictionPool::new(DNS_CONNECTIONS_MAX);
     loop {
-        // This waits before it tries again when there are no file descriptors.
+        // `Listener::accept` backs off and retries if the process runs out of file descriptors.
         let (socket, from) = Listener::accept(&mut listener).await;
         while connections.try_join_next().is_some() {}
         let Some(mut permit) = pool.acquire(Owner::Host(from.ip())).await else {

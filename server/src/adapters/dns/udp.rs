@@ -1,8 +1,8 @@
-//! Receives DNS queries over UDP.
+//! Serves DNS over UDP.
 //!
-//! Each response has the address as source that the query was sent to. Resolvers ignore any other
-//! response. For a socket on all addresses, the kernel would choose the source by its routing
-//! table.
+//! Resolvers ignore a response unless it comes from the address that they queried. On a wildcard
+//! socket, the kernel would pick the source address from its routing table, so this module sets it
+//! explicitly.
 
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +13,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tracing::debug;
 
-/// A bound socket.
+/// A UDP socket that reports each datagram's destination address.
 #[derive(Debug)]
 pub(super) struct Socket {
     socket: UdpSocket,
@@ -27,23 +27,24 @@ impl Socket {
         Ok(Socket { socket, state })
     }
 
-    /// Answers queries until this future is dropped. `respond` gets a query and its sender.
+    /// Serves queries until the future is dropped, calling `respond` with each query and its source
+    /// address.
     pub(super) async fn serve(self, respond: impl Fn(&[u8], IpAddr) -> Option<Vec<u8>>) {
         let mut buffer = vec![0; usize::from(u16::MAX)];
         loop {
             let received = match self.receive(&mut buffer).await {
                 Ok(received) => received,
                 Err(error) => {
-                    debug!(%error, "cannot receive a DNS query");
+                    debug!(%error, "failed to receive DNS query");
                     continue;
                 }
             };
-            // The kernel can join several datagrams of one sender.
+            // The kernel may coalesce several datagrams from the same sender into one buffer (GRO).
             for query in buffer[..received.len].chunks(received.stride.max(1)) {
                 if let Some(response) = respond(query, received.addr.ip())
                     && let Err(error) = self.send(&response, &received).await
                 {
-                    debug!(%error, to = %received.addr, "cannot send a DNS response");
+                    debug!(%error, to = %received.addr, "failed to send DNS response");
                 }
             }
         }

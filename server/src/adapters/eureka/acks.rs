@@ -1,4 +1,4 @@
-//! Tells the core which callers poll the lists, and which revisions they use.
+//! Reports Eureka callers and their inferred acks to the rest of the server.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,15 +17,16 @@ use crate::callers::kind::CallerKind;
 
 const KIND: &str = "Eureka";
 
-/// With Spring's defaults, a caller has confirmed a change after this time, or is forgotten.
+/// Time within which a caller with Spring's default settings either acknowledges a change or
+/// expires.
 const CONFIRMS_WITHIN_SECONDS: u32 = 100;
 
-/// The longest time until a caller polls another replica.
+/// Maximum time for a caller to fail over to another replica.
 const RETURNS_WITHIN_SECONDS: u32 = 70;
 
-/// Why a caller that ignores the hashes keeps its first list.
-const IGNORES_HASHES_MESSAGE: &str = "it asks only for deltas, which need cookies. Let it fetch full \
-    lists: in eureka-js-client, set shouldUseDelta to false";
+/// The NACK reason shown for a caller that ignores hash mismatches and is stuck on its first list.
+const IGNORES_HASHES_MESSAGE: &str = "client only fetches deltas, which require cookies; configure it to fetch the full list (in \
+     eureka-js-client, set shouldUseDelta to false)";
 
 #[derive(Debug)]
 pub(super) struct Acks {
@@ -35,7 +36,7 @@ pub(super) struct Acks {
 }
 
 impl Acks {
-    /// Adds the callers of both lists to those of the replica.
+    /// Creates the tracker and registers it with `connected` as a source of polling callers.
     pub(super) fn register(connected: &ConnectedCallers) -> Arc<Acks> {
         let profile = CallerProfile {
             confirms_within_seconds: CONFIRMS_WITHIN_SECONDS,
@@ -71,12 +72,12 @@ impl Acks {
         self.lists.lock()[audience as usize].record(now, id, fetch);
     }
 
-    /// Whether this replica has recently sent a list to a client of this name without a cookie.
+    /// Returns whether this replica recently sent a list to a cookieless client with this name.
     pub(super) fn has_served(&self, audience: Audience, name: &str) -> bool {
         self.lists.lock()[audience as usize].has_served(name)
     }
 
-    /// Sets the services of a list.
+    /// Records which services appear in an audience's list.
     pub(super) fn set_listed(
         &self,
         connected: &ConnectedCallers,
@@ -90,8 +91,9 @@ impl Acks {
         }
     }
 
-    /// Forgets callers that have stopped polling, and updates the counts. `revision` is the newest
-    /// one.
+    /// Removes callers that have stopped polling and refreshes the per-service caller counts.
+    ///
+    /// `revision` is the registry's current revision.
     pub(super) fn expire(&self, connected: &ConnectedCallers, now: Duration, revision: u64) {
         let mut lists = self.lists.lock();
         lists[Audience::Plaintext as usize].limit_delay(now, revision);

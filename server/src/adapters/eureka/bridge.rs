@@ -1,6 +1,8 @@
-//! The bridge to an old Eureka: forwards registrations to it, and imports its other instances.
+//! The migration bridge to an existing (upstream) Eureka server.
 //!
-//! No request of a client waits for the bridge. A lost write is repaired at the next keepalive.
+//! The bridge forwards registrations upstream and imports the instances that are only registered
+//! there. It runs in the background and never blocks a client request. If a write is lost, the
+//! instance's next keepalive brings the upstream server back in sync.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::{self, Read};
@@ -38,36 +40,38 @@ use crate::api::Components;
 use crate::long_work;
 use crate::monitor::alarms::replica_alarm;
 
-/// The metadata key that marks forwarded registrations, so that they are not imported again.
+/// Metadata key that marks forwarded registrations, to avoid importing them back.
 const FORWARDED_KEY: &str = "trimtab.forwarded";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After a restart, Eureka has its instances again within three of their keepalives.
+/// Time allowed for instances to re-register after the upstream server restarts (three keepalive
+/// intervals).
 const REFILL_GRACE: Duration = Duration::from_secs(90);
 
-/// Maximum size of the old Eureka's list. It is enough for about 60,000 instances.
+/// Maximum size of the upstream list, enough for about 60,000 instances.
 const LIST_BYTES_MAX: usize = 64 << 20;
 
 const QUEUE_MAX: usize = 4_096;
 
-/// Maximum number of concurrent writes. It is small, because each takes one of the file descriptors
-/// that the replica reserves for its own use.
+/// Maximum number of concurrent upstream writes. Kept small because each uses one of the replica's
+/// reserved file descriptors.
 const CONCURRENT_REQUESTS_MAX: usize = 8;
 
-/// The characters of an instance id that are escaped in a path. The dot must not be among them,
-/// because Spring Security refuses a path with an escaped dot.
+/// Characters to percent-encode when an instance ID appears in a path.
+///
+/// Dots must stay unescaped, because Spring Security rejects paths that contain an encoded dot.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'-')
     .remove(b'_')
     .remove(b':');
 
-/// The instances that are UP in the old Eureka, sorted by id.
+/// Each service's imported instances, sorted by ID. Only instances that are UP are imported.
 pub(super) type Imported = BTreeMap<ServiceName, Vec<Arc<InstanceInfo>>>;
 
-/// A service, and the original id of an instance.
+/// A service name and a Eureka instance ID.
 type Key = (ServiceName, String);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -83,36 +87,36 @@ pub(super) struct Bridge {
     import: Vec<ServicePattern>,
     queue: mpsc::Sender<(Forward, Key)>,
     imported: ArcSwapOption<Imported>,
-    /// The forwarded instances that were UP at the last poll.
+    /// The forwarded instances that the upstream server listed as UP in the last poll.
     forwarded_up: ArcSwap<HashSet<Key>>,
-    /// Why a write has failed since the last poll.
+    /// The most recent write error since the last poll.
     write_error: ArcSwapOption<String>,
 }
 
-/// The last list of the old Eureka that was used.
+/// The size and arrival time of the last list accepted from upstream.
 struct AcceptedList {
     instances: usize,
     at: Instant,
 }
 
-/// The old Eureka.
+/// An HTTP client for the upstream Eureka server.
 #[derive(Debug)]
 pub(super) struct Upstream {
     client: Client<HttpsConnector<HttpConnector>, String>,
-    /// The URL without its user and password.
+    /// The base URL, with any credentials removed.
     url: String,
     authorization: Option<String>,
 }
 
 impl Bridge {
-    /// Returns the bridge, and the task that it needs.
+    /// Returns the bridge and a background future that must be polled to drive it.
     pub(super) fn new(
         components: Components,
         upstream: Upstream,
         import: Vec<ServicePattern>,
     ) -> (Arc<Bridge>, impl Future<Output = ()>) {
         let (queue, queued) = mpsc::channel(QUEUE_MAX);
-        // If nothing is to be imported, the result is known at once, and no caller has to wait for
+        // With nothing to import, start with an empty result so that callers don't have to wait for
         // the first poll.
         let imported = ArcSwapOption::new(import.is_empty().then(Arc::default));
         let bridge = Arc::new(Bridge {
@@ -137,13 +141,14 @@ impl Bridge {
         (handle, task)
     }
 
-    /// The result of the last poll that succeeded.
+    /// Returns the instances imported by the last successful poll.
     pub(super) fn imported(&self) -> Option<Arc<Imported>> {
         self.imported.load_full()
     }
 
-    /// Queues a write about an instance. If the queue is full, the write is dropped, and the next
-    /// poll raises an alarm.
+    /// Queues an instance update for the upstream server.
+    ///
+    /// If the queue is full, the update is dropped and the next poll raises an alarm.
     pub(super) fn forward(&self, kind: Forward, service: &ServiceName, id: &str) {
         if self
             .queue
@@ -151,7 +156,7 @@ impl Bridge {
             .is_err()
         {
             self.write_error
-                .store(Some(Arc::new("it is too slow for all writes".to_owned())));
+                .store(Some(Arc::new("write queue is full because the server is responding too slowly".to_owned())));
         }
     }
 
@@ -161,7 +166,8 @@ impl Bridge {
         }
     }
 
-    /// Sends the current state of an instance, so the order of the queue does not matter.
+    /// Sends an instance's state upstream. The state is read at send time, so queue order doesn't
+    /// matter.
     async fn write(&self, kind: Forward, key: Key) -> Result<(), BoxError> {
         let (service, original_id) = &key;
         let id = mapping::instance_id(original_id)?;
@@ -182,8 +188,8 @@ impl Bridge {
             return Ok(());
         };
 
-        // A keepalive is enough if the last poll has shown the right status, and the old Eureka
-        // does not answer with 404. In all other cases the instance is registered again.
+        // A keepalive is sufficient if the upstream status was correct at the last poll. If it
+        // wasn't, or if the keepalive returns 404, re-register the instance.
         let is_up = instance.status == InstanceStatus::Up;
         if kind == Forward::Keepalive && is_up == self.forwarded_up.load().contains(&key) {
             let path = format!(
@@ -199,8 +205,8 @@ impl Bridge {
             }
         }
 
-        // Eureka ignores a registration that changes UP to OUT_OF_SERVICE, or back. So each status
-        // other than UP is sent as DOWN.
+        // Eureka ignores registrations that switch between UP and OUT_OF_SERVICE, so report every
+        // status other than UP as DOWN.
         instance.status = if is_up {
             InstanceStatus::Up
         } else {
@@ -234,7 +240,7 @@ impl Bridge {
                 alarm.clone(),
             );
             if alarm.is_some() && alarm != before {
-                warn!(error, "the bridge to the old Eureka fails");
+                warn!(error, "failed to sync with the upstream Eureka server");
             }
 
             sleep(POLL_INTERVAL).await;
@@ -243,25 +249,26 @@ impl Bridge {
 
     fn alarm(&self, error: &str) -> Alarm {
         let id = self.components.cluster.id;
-        let message = format!("replica {id} cannot use the old Eureka at {error}");
+        let message = format!("replica {id} failed to sync with the Eureka server at {error}");
         Alarm {
-            advice: "Repair it, or remove --eureka-bridge if all applications have moved"
+            advice: "Check the Eureka server, or remove --eureka-bridge if all applications have \
+                 migrated"
                 .to_owned(),
             ..replica_alarm(id, AlarmKind::EurekaBridgeFailing, message)
         }
     }
 
-    /// Reads the list of the old Eureka, and imports it unless it seems incomplete.
+    /// Fetches the upstream list and imports it, unless it looks incomplete.
     async fn poll(&self, last_accepted: &mut AcceptedList) -> Result<(), BoxError> {
         let body = self.upstream.send(Method::GET, "", String::new()).await?;
-        let body = body.ok_or("it answers with 404. The URL usually ends with /eureka")?;
+        let body = body.ok_or("GET returned 404 Not Found; check the URL, which usually ends with /eureka")?;
         let listed = long_work::run(true, || parse_list(&body))?;
 
-        // A list that has shrunk to less than half probably comes from a restarted Eureka. The last
-        // list stays in use until the instances have had time to register there again.
+        // If the list has shrunk by more than half, the upstream server has probably restarted.
+        // Keep the previous list until its instances have had time to re-register.
         if listed.len() * 2 < last_accepted.instances && last_accepted.at.elapsed() < REFILL_GRACE {
             let message = format!(
-                "it lists {} instances, and had {}. It may have restarted",
+                "server lists {} instances, down from {}, and may have restarted",
                 listed.len(),
                 last_accepted.instances
             );
@@ -276,7 +283,7 @@ impl Bridge {
         Ok(())
     }
 
-    /// Stores the instances to import, and which of the forwarded ones are UP.
+    /// Updates the imported instances and `forwarded_up` from an upstream list.
     fn import_list(&self, listed: Vec<InstanceInfo>) {
         let mut imported = Imported::new();
         let mut up = HashSet::new();
@@ -293,8 +300,9 @@ impl Bridge {
             } else if any_matches(&self.import, &service) && mapping::instance_id(info.id()).is_ok()
             {
                 info.metadata.remove(mapping::WEIGHT_KEY);
-                // This timestamp differs between the servers of one Eureka cluster. If it were
-                // kept, the instance would seem to change whenever another server answers.
+                // `last_updated_timestamp` varies between the servers in a Eureka cluster.
+                // Overwrite it so that the instance doesn't appear to change whenever a different
+                // server responds.
                 info.last_updated_timestamp = info.last_dirty_timestamp;
                 imported.entry(service).or_default().push(Arc::new(info));
             }
@@ -319,8 +327,8 @@ impl Bridge {
     }
 }
 
-/// Parses the list of the old Eureka. An invalid instance is skipped, so that it cannot stop the
-/// bridge for all others.
+/// Parses the upstream list, skipping invalid instances so that one bad entry can't break the
+/// bridge.
 fn parse_list(body: &[u8]) -> serde_json::Result<Vec<InstanceInfo>> {
     #[derive(Deserialize)]
     struct Root<T> {
@@ -347,15 +355,18 @@ fn parse_list(body: &[u8]) -> serde_json::Result<Vec<InstanceInfo>> {
 }
 
 impl Upstream {
+    /// Creates a client for `url`, using any credentials in it for basic authentication.
+    ///
     /// # Errors
-    /// The URL needs TLS, and the system has no CAs.
+    ///
+    /// Fails if the URL uses HTTPS and no system root certificates are found.
     pub(super) fn new(url: &Uri) -> io::Result<Upstream> {
         let scheme = url.scheme_str().unwrap_or_default();
         let builder = HttpsConnectorBuilder::new();
         let builder = if scheme == "https" {
             builder.with_provider_and_native_roots(default_provider())?
         } else {
-            // The connector needs a TLS configuration, even if the URL makes no use of it.
+            // The connector requires a TLS configuration even for plaintext URLs.
             let unused = ClientConfig::builder_with_provider(default_provider().into())
                 .with_safe_default_protocol_versions()
                 .map_err(io::Error::other)?;
@@ -384,7 +395,7 @@ impl Upstream {
         })
     }
 
-    /// Returns the body, or `None` for the status 404.
+    /// Sends a request and returns the decompressed response body, or `None` on a 404.
     async fn send(
         &self,
         method: Method,
@@ -409,7 +420,7 @@ impl Upstream {
         match head.status {
             StatusCode::NOT_FOUND => Ok(None),
             status if !status.is_success() => {
-                Err(format!("it answers {method} with {status}").into())
+                Err(format!("{method} returned {status}").into())
             }
             _ if body.is_empty() || !head.headers.contains_key(CONTENT_ENCODING) => {
                 Ok(Some(body.into()))
@@ -429,7 +440,7 @@ impl Upstream {
 
 fn unmigrated_warning(service: &ServiceName, count: usize) -> String {
     format!(
-        "{service} still has instances in the old Eureka ({count}). They get calls as part of the \
-         group with most weight"
+        "{service} still has instances on the old Eureka server ({count}); they receive traffic \
+         as part of the highest-weighted group"
     )
 }

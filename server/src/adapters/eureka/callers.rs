@@ -1,8 +1,13 @@
-//! The callers that poll one Eureka list, and the revisions that they use (pure).
+//! Tracks the callers that poll a Eureka list and infers which revision each is using.
 //!
-//! Each caller gets all services of the list, so it has one ack, and not one for each service.
-//! The ack is inferred: the cookie of a response has returned, no full fetch has followed, and the
-//! cache of the balancer has expired. `cookieless` has the callers that return no cookie.
+//! A caller receives every service in the list, so a single ack covers them all. Eureka clients
+//! don't send acks. Instead, a response counts as acknowledged once all of these hold:
+//!
+//! - The client has sent back the response's cookie.
+//! - The client hasn't fallen back to a full fetch.
+//! - The client's load balancer cache has expired.
+//!
+//! Clients that don't store cookies are handled in `cookieless`.
 
 mod cookieless;
 pub(super) mod fetch;
@@ -15,31 +20,32 @@ use trimtab_registry::name::ServiceName;
 use self::cookieless::{Cookieless, LIST_LIFETIME};
 use self::fetch::{Ack, CallerId, Fetch, Scope};
 
-/// The default TTL of Spring Cloud LoadBalancer's cache, and a second to apply a response.
+/// Spring Cloud LoadBalancer's default cache TTL, plus one second to apply a response.
 const CLIENT_CACHE_TTL: Duration = Duration::from_secs(36);
 
-/// A client that has missed a delta fetches the full list within this time.
+/// Time within which a client fetches the full list after noticing that it missed a delta.
 const RECONCILE_WINDOW: Duration = Duration::from_secs(1);
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
 const INTERVAL_MAX: Duration = Duration::from_secs(120);
 
-/// How long a client without a certificate can delay a change.
+/// Maximum time that a plaintext client can delay the acknowledgment of a change.
 const DELAY_MAX: Duration = LIST_LIFETIME;
 
-/// The most callers with a cookie and recent requests without one. Further ones count as one caller
-/// that confirms nothing.
+/// Limit on the combined number of tracked callers and recent cookieless requests.
+///
+/// Callers beyond the limit are merged into a single caller that never acknowledges anything.
 const RECORDS_MAX: usize = 200_000;
 
-/// Maximum number of revisions of one caller that wait for the expiry of the caller's cache.
+/// Maximum number of revisions per caller that can be waiting for its cache to expire.
 const PENDING_MAX: usize = 64;
 
-/// The clients that share a list.
+/// A class of clients that all receive the same list.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Audience {
     /// Clients that may read all services.
     Trusted,
-    /// Clients without TLS, which may read only the services that `--eureka-plaintext` names.
+    /// Plaintext clients, which may only read the services listed in `--eureka-plaintext`.
     Plaintext,
 }
 
@@ -48,37 +54,41 @@ pub(super) struct EurekaCallers {
     pub(super) services: BTreeSet<ServiceName>,
     callers: HashMap<CallerId, Caller>,
     cookieless: Cookieless,
-    /// The revisions of the last [`DELAY_MAX`], each with the time at which it becomes overdue.
+    /// Revisions seen within the last [`DELAY_MAX`], each with the time at which it becomes
+    /// overdue.
     recent: VecDeque<(Duration, u64)>,
-    /// The newest revision that has waited for [`DELAY_MAX`]. All callers count as having it.
+    /// The newest revision that is at least [`DELAY_MAX`] old. Every caller is treated as having
+    /// acknowledged it.
     overdue: u64,
 }
 
 #[derive(Debug)]
 struct Caller {
     confirmed: u64,
-    /// Revisions that the client has received, and when its balancer uses them.
+    /// Revisions that the client has received, each with the time by which its load balancer will
+    /// be using it.
     pending: VecDeque<(Duration, u64)>,
     last: Fetch,
     fetched_at: Duration,
-    /// The last two times between polls.
+    /// The last two polling intervals.
     intervals: [Duration; 2],
 }
 
 impl EurekaCallers {
     pub(super) fn record(&mut self, now: Duration, mut id: CallerId, mut fetch: Fetch) {
-        // A client without a list is no caller. But a known one keeps its old list while it is
-        // refused, so it must not be forgotten.
+        // A new client that was rejected has no list, so it isn't a caller yet. A known client
+        // keeps using its old list after a rejection and must still be tracked.
         if fetch.may_leave_no_list() && !self.cookieless.contains(&id.name) {
             return;
         }
 
         let is_full = self.callers.len() + self.cookieless.requests() >= RECORDS_MAX;
         if is_full && !self.callers.contains_key(&id) {
-            // All further callers share one record. Without a sent version it confirms nothing.
+            // Callers beyond the limit share one record. Clearing `sent` prevents that record from
+            // acknowledging anything.
             id = CallerId {
                 number: 0,
-                name: "callers that are too many to track".to_owned(),
+                name: "other callers (tracking limit reached)".to_owned(),
             };
             fetch.sent = None;
         } else if !fetch.has_cookie {
@@ -86,7 +96,7 @@ impl EurekaCallers {
         }
 
         // A client's first request has no cookie, so it was recorded in `cookieless`. Now that the
-        // cookie has returned, that request becomes the first one of this caller.
+        // client has sent the cookie back, move that request to its own record.
         if !self.callers.contains_key(&id)
             && let Some((at, first)) = self.cookieless.take(now, &id)
         {
@@ -99,12 +109,12 @@ impl EurekaCallers {
             .or_insert_with(|| Caller::new(now, fetch));
     }
 
-    /// Whether this replica has recently sent a list to a client of this name without a cookie.
+    /// Returns whether this replica recently sent a list to a cookieless client with this name.
     pub(super) fn has_served(&self, name: &str) -> bool {
         self.cookieless.has_served(name)
     }
 
-    /// Confirms revisions whose time has come, and forgets callers that have stopped polling.
+    /// Confirms pending revisions that are due and removes callers that have stopped polling.
     pub(super) fn expire(&mut self, now: Duration) {
         self.callers.retain(|_, caller| {
             caller.confirmed = caller.confirmed.max(take_due(&mut caller.pending, now));
@@ -118,7 +128,8 @@ impl EurekaCallers {
         self.overdue = self.overdue.max(take_due(&mut self.recent, now));
     }
 
-    /// After [`DELAY_MAX`], `revision` counts as confirmed whatever the callers do.
+    /// Schedules `revision` to count as acknowledged after [`DELAY_MAX`], regardless of what
+    /// callers do.
     pub(super) fn limit_delay(&mut self, now: Duration, revision: u64) {
         self.recent.push_back((now + DELAY_MAX, revision));
     }
@@ -127,7 +138,7 @@ impl EurekaCallers {
         self.callers.len() + self.cookieless.acks().len()
     }
 
-    /// The callers of a service, and their acks.
+    /// Returns every caller's ack, or nothing if `service` isn't in the list.
     pub(super) fn acks(&self, service: &ServiceName) -> impl Iterator<Item = Ack<'_>> {
         let with_cookie = self.callers.iter().map(|(id, caller)| Ack {
             number: id.number,
@@ -146,7 +157,8 @@ impl EurekaCallers {
 }
 
 impl Caller {
-    /// A client that had no list before has no older one in its cache, so it confirms at once.
+    /// Starts tracking a caller. A client's first list is acknowledged immediately, since it can't
+    /// have an older one cached.
     fn new(now: Duration, fetch: Fetch) -> Caller {
         let first_list = if fetch.has_list() { None } else { fetch.sent };
         Caller {
@@ -160,15 +172,15 @@ impl Caller {
 
     fn record(&mut self, now: Duration, fetch: Fetch) {
         if self.last.scope == Scope::Delta && fetch.scope == Scope::All {
-            // A full fetch after a delta shows that the delta left the client with a wrong list. So
-            // the revisions that it seemed to have received must not be confirmed.
+            // A full fetch after a delta means that the client's list was out of sync, so it may
+            // never have applied the pending revisions.
             self.pending.clear();
         } else {
             let interval = now.saturating_sub(self.fetched_at).min(INTERVAL_MAX);
             self.intervals = [self.intervals[1], interval];
 
-            // The returned cookie shows that the last response has arrived. That counts only if
-            // this response has a list too. Otherwise the client cannot notice a missed delta.
+            // The cookie proves that the previous response arrived. The current response must also
+            // contain a list, because that's what lets the client detect a missed delta.
             if let (Some(sent), Some(_)) = (self.last.sent, fetch.sent)
                 && fetch.returned == Some(sent.sequence)
                 && self.pending.len() < PENDING_MAX
@@ -184,7 +196,7 @@ impl Caller {
     }
 }
 
-/// Removes the revisions whose time has come. Returns the last one, or 0.
+/// Removes all revisions that are due and returns the newest, or 0 if none are due.
 fn take_due(revisions: &mut VecDeque<(Duration, u64)>, now: Duration) -> u64 {
     let due = revisions.iter().take_while(|(at, _)| *at <= now).count();
     revisions
@@ -201,7 +213,7 @@ mod tests {
     struct Client(EurekaCallers, bool);
 
     impl Client {
-        /// It has fetched version 1 in second 0.
+        /// Creates a client that fetched version 1 at time 0.
         fn start(has_cache: bool) -> Client {
             let mut client = Client(EurekaCallers::default(), has_cache);
             client.0.services.insert("catalog".parse().unwrap());
@@ -217,7 +229,7 @@ mod tests {
                 is_rejected: false,
                 has_cache: self.1,
                 returned,
-                // Without a cookie, a delta has no changes.
+                // A delta request without a cookie gets an empty delta.
                 sent: (!is_delta || returned.is_some()).then_some(Version {
                     sequence: sent,
                     revision: sent,
@@ -240,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn revision_is_confirmed_when_its_cookie_has_returned_and_the_cache_has_expired() {
+    fn ack_requires_returned_cookie_and_expired_cache() {
         for (has_cache, second) in [(true, 66), (false, 61)] {
             let mut client = Client::start(has_cache);
             client.fetch(30, true, Some(1), 2);
@@ -266,14 +278,14 @@ mod tests {
     }
 
     #[test]
-    fn caller_is_forgotten_after_two_missed_polls_and_its_cache() {
+    fn caller_expires_after_two_missed_polls_plus_cache_ttl() {
         let mut client = Client::start(true);
         client.fetch(30, true, Some(1), 1);
         assert_eq!([client.ack(125), client.ack(126)], [Some(1), None]);
     }
 
     #[test]
-    fn client_without_cookies_is_one_caller_that_confirms_when_its_old_list_is_out_of_use() {
+    fn cookieless_client_acks_once_its_old_list_expires() {
         let mut client = Client::start(true);
         for (second, revision) in [(30, 1), (60, 2), (90, 2)] {
             client.fetch(second, true, None, revision);
@@ -284,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_client_is_a_caller_only_if_it_has_an_earlier_list() {
+    fn rejected_client_is_tracked_only_if_it_has_a_list() {
         let mut client = Client::start(true);
         let rejected = Fetch {
             host: [127, 0, 0, 1].into(),
@@ -308,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn client_that_ignores_wrong_deltas_is_noticed_beside_one_that_follows() {
+    fn detects_client_ignoring_hashes_on_shared_host() {
         let mut client = Client::start(true);
         for second in [30, 60, 90] {
             client.fetch(second, true, None, 2);
@@ -320,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn client_without_a_certificate_delays_a_change_by_70_s_at_most() {
+    fn plaintext_client_delays_ack_by_at_most_70_seconds() {
         let mut client = Client::start(true);
         client.0.limit_delay(Duration::ZERO, 2);
         client.fetch(60, true, Some(1), 2);

@@ -1,4 +1,4 @@
-//! Answers the polls of callers: the full list, the delta since their cookie, or one service.
+//! Handles requests for the full application list, a delta or a single service.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io::{self, BufWriter, Write};
@@ -34,24 +34,26 @@ use crate::net::admission::http_error::HttpError;
 
 const COOKIE_PREFIX: &str = "trimtab-caller=";
 
-/// The HTTP client that Spring uses by default. It keeps cookies, so its request without a cookie
-/// comes from a process that has no list yet.
+/// The user agent of Spring's default HTTP client.
+///
+/// This client stores cookies, so a request without one must come from a process that has no list
+/// yet.
 const SPRING_CLIENT: &str = "Apache-HttpClient";
 
-/// The longest name of a program in the name of a caller.
+/// Maximum length of the user agent included in a caller's name.
 const PRODUCT_CHARS_MAX: usize = 32;
 
-/// A delta with fewer changes is not compressed.
+/// Deltas with fewer changes than this aren't compressed.
 const SMALL_DELTA: usize = 16;
 
-/// The gzip level of responses, from 1 (fastest) to 9 (smallest).
+/// The gzip compression level, from 1 (fastest) to 9 (smallest).
 const GZIP_LEVEL: u32 = 3;
 
-/// Number of cached responses above which no more deltas are cached. A few are enough, because most
-/// callers have one of the last few versions.
+/// Cache size at which deltas stop being cached. A small cache suffices because most callers are
+/// only a few versions behind.
 const CACHED_DELTAS_MAX: usize = 16;
 
-/// What a request asks for.
+/// The resource that a client requested.
 #[derive(Debug)]
 pub(super) enum FetchTarget {
     All,
@@ -62,7 +64,7 @@ pub(super) enum FetchTarget {
     Vip(ServiceName),
 }
 
-/// The list of one audience. It is updated when a caller asks.
+/// Serves the list for one audience, refreshing it lazily when a caller polls.
 #[derive(Debug)]
 pub(super) struct Feed {
     components: Components,
@@ -83,10 +85,10 @@ struct State {
     encoded: HashMap<Encoding, Bytes>,
 }
 
-/// What an encoded response depends on, besides the version of the list.
+/// The cache key for an encoded response.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 struct Encoding {
-    /// The number of changes in a delta. `None`: the full list.
+    /// The number of changes in the delta, or `None` for the full list.
     changes: Option<usize>,
     format: Format,
     uses_gzip: bool,
@@ -95,9 +97,9 @@ struct Encoding {
 #[derive(Clone, Copy, Debug)]
 struct Cookie {
     caller: u64,
-    /// The id of the list that the client got last.
+    /// The ID of the list that the client last received.
     list: u64,
-    /// The sequence number of that list when the client got it.
+    /// The sequence number that the client last received.
     sequence: u64,
 }
 
@@ -133,8 +135,8 @@ impl Feed {
         request: &http::request::Parts,
         target: &FetchTarget,
     ) -> Response {
-        // The index is read before the lock, so that the requests that wait for it share one
-        // update.
+        // Read the index before taking the lock, so that a single update satisfies all waiting
+        // requests.
         let latest = self.components.cluster.raft.registry().applied().index;
         let mut state = self.state.lock().await;
         self.update(&mut state, latest);
@@ -197,8 +199,8 @@ impl Feed {
             fetch,
         );
 
-        // A refused client that has no list gets no cookie. A cookie counts as proof of a list, so
-        // that client would look like a running caller from now on.
+        // A cookie is taken as proof that the client has a list. Don't issue one when rejecting a
+        // client that has none, or it would be mistaken for an active caller.
         let sets_cookie = uses_cookie && !fetch.may_leave_no_list();
         let set_cookie = sets_cookie.then(|| [(SET_COOKIE, cookie.header_value())]);
         (
@@ -209,11 +211,13 @@ impl Feed {
             .into_response()
     }
 
-    /// Refuses a request if this replica's list may be worse than the one that the client has.
-    /// After an error a client keeps its list, and tries another replica.
+    /// Rejects the request if this replica's list may be staler or less complete than the client's.
     ///
-    /// `is_new` says that the client is known to have no list, so that any list is better than
-    /// none. `is_empty` says that this replica lists no instance that registered by Eureka's API.
+    /// A rejected client keeps its current list and tries another replica.
+    ///
+    /// `is_new` means that the client is known to have no list, so any list is an improvement.
+    /// `is_empty` means that this replica's list contains no instances registered through the
+    /// Eureka API.
     fn check(&self, fetch: &Fetch, name: &str, is_new: bool, is_empty: bool) -> Result<(), Status> {
         let components = &self.components;
         components.cluster.require_caught_up()?;
@@ -221,12 +225,11 @@ impl Feed {
             return Ok(());
         }
 
-        let reject = |reason| Err(Status::unavailable(format!("{reason}; keep the last list")));
+        let reject = |reason| Err(Status::unavailable(format!("{reason}; keep the current list and retry")));
         if components.cluster.possibly_stale() {
-            return reject("this replica has no leader, so its list may be old");
+            return reject("this replica has no leader and its list may be stale");
         }
-        // The cookie shows that the client has an earlier version of this very list, so the current
-        // version cannot be worse.
+        // The client got its list from this feed, so the current version is at least as recent.
         if fetch.returned.is_some() {
             return Ok(());
         }
@@ -235,23 +238,24 @@ impl Feed {
         if fetch.has_list() && !has_this_list {
             self.warmup.record_existing_client();
         }
-        // In a new installation no client has an older list, so none needs to wait.
+        // On a fresh installation, clients have no earlier list to lose and needn't wait for the
+        // warmup.
         let may_be_incomplete = is_empty || self.warmup.has_existing_clients();
         if may_be_incomplete && self.warmup.is_active(components) {
-            return reject("this cluster is new, and gives instances a minute to register");
+            return reject("this cluster is new and is waiting up to a minute for instances to register");
         }
 
         let bridge = self.bridge.as_ref();
         if components.cluster.started.elapsed() < WARMUP_PERIOD
             && bridge.is_some_and(|bridge| bridge.imported().is_none())
         {
-            return reject("this replica has not read the old Eureka yet");
+            return reject("this replica hasn't imported instances from the old Eureka server yet");
         }
         Ok(())
     }
 
-    /// Updates the list if it is older than the log index `latest`, or if the bridge has imported
-    /// another list.
+    /// Refreshes the list if it's behind the log index `latest` or the bridge has completed a new
+    /// import.
     fn update(&self, state: &mut State, latest: u64) {
         let imported = self
             .bridge
@@ -314,7 +318,7 @@ impl Feed {
 }
 
 impl State {
-    /// Builds the response, and sets `fetch.sent` if it has a list.
+    /// Builds the response, setting `fetch.sent` if it contains a list.
     fn respond(
         &mut self,
         fetch: &mut Fetch,
@@ -330,15 +334,15 @@ impl State {
             FetchTarget::Delta if changes.is_some() => {
                 self.respond_with_list(changes, format, accepts_gzip)
             }
-            // The changes since the client's version are unknown. A delta with a wrong hash makes
-            // the client fetch the full list.
+            // No delta can be computed from the client's version, so send a mismatched hash to
+            // trigger a full fetch.
             FetchTarget::Delta => {
                 let version = u32::from(rand::random::<u16>());
                 return document(format, "applications", &list::mismatched_delta(version));
             }
             FetchTarget::Application(service) => {
                 let unknown =
-                    || Status::not_found(format!("the list has no application {service}"));
+                    || Status::not_found(format!("application {service} not found"));
                 let application = self.list.application(service).ok_or_else(unknown)?;
                 document(format, "application", &application)
             }
@@ -356,7 +360,8 @@ impl State {
         Ok(response)
     }
 
-    /// Responds with a delta of the last `changes` changes, or with the full list for `None`.
+    /// Responds with a delta containing the given number of recent changes, or with the full list
+    /// if `changes` is `None`.
     fn respond_with_list(
         &mut self,
         changes: Option<usize>,
@@ -386,7 +391,7 @@ impl State {
     }
 }
 
-/// A response with a small document.
+/// Builds a response for a small document, without compression or caching.
 pub(super) fn document(
     format: Format,
     root: &str,
@@ -397,7 +402,7 @@ pub(super) fn document(
     Ok(([(CONTENT_TYPE, format.content_type())], body).into_response())
 }
 
-/// The first word of `User-Agent`, such as `ReactorNetty`. May be empty.
+/// Returns the product name from `User-Agent`, such as `ReactorNetty`, or an empty string.
 fn user_agent_product(headers: &HeaderMap) -> String {
     let agent = headers
         .get(USER_AGENT)
@@ -446,7 +451,7 @@ fn encode(
 }
 
 impl Cookie {
-    /// The value of the header `Set-Cookie`.
+    /// Formats the cookie as a `Set-Cookie` header value.
     fn header_value(self) -> String {
         format!(
             "{COOKIE_PREFIX}{:x}.{:x}.{:x}; Path=/",

@@ -1,5 +1,7 @@
-//! Eureka's two formats. Its XML has the structure of its JSON: a key with `@` is an attribute,
-//! and the key `$` is the text of an element.
+//! Eureka's JSON and XML formats.
+//!
+//! Both formats have the same structure. JSON keys that start with `@` map to XML attributes, and
+//! the `$` key maps to an element's text.
 
 use std::io::{self, Write};
 
@@ -11,7 +13,7 @@ use quick_xml::{Reader, Writer};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-/// An instance has at most four levels of elements.
+/// Maximum XML nesting depth. A valid instance needs at most four levels.
 const DEPTH_MAX: usize = 8;
 
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
@@ -21,7 +23,8 @@ pub(super) enum Format {
 }
 
 impl Format {
-    /// As Eureka's own server does, this chooses XML unless the client names JSON.
+    /// Picks a format from the `Accept` header. Like Eureka, defaults to XML unless JSON is
+    /// requested.
     pub(super) fn accepted(headers: &HeaderMap) -> Format {
         let mut accepted = headers
             .get_all(ACCEPT)
@@ -41,7 +44,7 @@ impl Format {
         }
     }
 
-    /// Writes a document whose root has this name.
+    /// Serializes `content` under a root element or key named `root`.
     pub(super) fn write(
         self,
         root: &str,
@@ -61,8 +64,10 @@ impl Format {
     }
 }
 
-/// Leaves out each key that is no XML name. Metadata can have such keys, and one of them would make
-/// the whole list unreadable.
+/// Writes a JSON value as an XML element.
+///
+/// Keys that aren't valid XML names are skipped. They can occur in metadata, and a single one would
+/// make the whole list unparsable.
 fn write_element(writer: &mut Writer<&mut dyn Write>, name: &str, value: &Value) -> io::Result<()> {
     let mut start = BytesStart::new(name);
     match value {
@@ -94,7 +99,8 @@ fn write_element(writer: &mut Writer<&mut dyn Write>, name: &str, value: &Value)
     writer.write_event(Event::End(BytesEnd::new(name)))
 }
 
-/// A colon is left out, because parsers would look for its namespace.
+/// Returns whether `name` is safe to use as an XML name. Colons are rejected because parsers treat
+/// them as namespace separators.
 fn is_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
         && name
@@ -103,7 +109,7 @@ fn is_name(name: &str) -> bool {
         && !name.starts_with("xmlns")
 }
 
-/// XML has no escape for most control characters.
+/// Converts a value to text, stripping control characters because XML can't represent most of them.
 fn text(value: &Value) -> String {
     let is_forbidden = |c: char| c.is_control() || matches!(c, '\u{fffe}' | '\u{ffff}');
     match value {
@@ -112,16 +118,16 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// An XML element that is being read.
+/// A partially parsed XML element.
 #[derive(Default)]
 struct Element {
-    /// Its attributes, and the children that have ended.
+    /// The attributes and child elements parsed so far.
     fields: Map<String, Value>,
     text: String,
 }
 
 impl Element {
-    /// The JSON of the element. `None` if it is empty.
+    /// Converts the element to JSON, or returns `None` if it's empty.
     fn into_value(mut self) -> Option<Value> {
         match self.text.trim() {
             "" if self.fields.is_empty() => None,
@@ -135,20 +141,20 @@ impl Element {
     }
 }
 
-/// Why an XML document can't be read.
+/// An error parsing an XML document.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum XmlError {
     #[error(transparent)]
     Syntax(#[from] quick_xml::Error),
     #[error(transparent)]
     Escape(#[from] quick_xml::escape::EscapeError),
-    #[error("it has more than {DEPTH_MAX} levels")]
+    #[error("XML is nested more than {DEPTH_MAX} levels deep")]
     TooDeep,
-    #[error("an element is not closed")]
+    #[error("unclosed XML element")]
     Unclosed,
 }
 
-/// Reads an XML document as its JSON. Empty elements are left out.
+/// Converts an XML document to the equivalent JSON, omitting empty elements.
 pub(super) fn xml_to_json(document: &str) -> Result<Value, XmlError> {
     let mut reader = Reader::from_str(document);
     reader.config_mut().expand_empty_elements = true;

@@ -1,4 +1,6 @@
-//! An instance in Eureka's API. A client rejects a whole list if one entry has an unknown field.
+//! Eureka's wire representation of an instance.
+//!
+//! Take care when adding fields: clients reject the entire list if any entry has an unknown field.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -10,7 +12,7 @@ use serde_json::Value;
 
 use super::format::{XmlError, xml_to_json};
 
-/// The body of a registration.
+/// The body of a registration request.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct Envelope {
     pub instance: InstanceInfo,
@@ -26,12 +28,12 @@ pub struct InstanceInfo {
     #[serde(deserialize_with = "lenient")]
     pub(super) ip_addr: String,
     pub(super) status: InstanceStatus,
-    /// Actuator needs it when it reads its own instance.
+    /// Required by Spring Actuator when it looks up its own instance.
     #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
     pub(super) overridden_status: Option<InstanceStatus>,
     pub(super) port: Port,
     pub(super) secure_port: Port,
-    /// The names by which callers find it, separated by commas.
+    /// Comma-separated names that callers use to look up the instance.
     #[serde(deserialize_with = "lenient")]
     pub(super) vip_address: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -46,10 +48,10 @@ pub struct InstanceInfo {
     pub(super) lease_info: Option<LeaseInfo>,
     #[serde(deserialize_with = "texts")]
     pub(super) metadata: BTreeMap<String, String>,
-    /// Spring sets it once, at the start of the process. In milliseconds since 1970.
+    /// Milliseconds since the Unix epoch. Spring sets this once, at process startup.
     #[serde(deserialize_with = "lenient")]
     pub(super) last_updated_timestamp: i64,
-    /// Rises with each change, and with each registration after a lost lease.
+    /// Increases whenever the instance changes or re-registers after losing its lease.
     #[serde(deserialize_with = "lenient")]
     pub(super) last_dirty_timestamp: i64,
     #[serde(skip_deserializing)]
@@ -70,7 +72,7 @@ pub(super) enum InstanceStatus {
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub(super) enum Action {
-    /// It also replaces an entry with the same id.
+    /// Adds the entry, replacing any existing one with the same ID.
     #[default]
     Added,
     Deleted,
@@ -100,7 +102,7 @@ pub(super) struct LeaseInfo {
 
 /// A registration body that doesn't describe an instance.
 #[derive(Debug, thiserror::Error)]
-#[error("the body must be an instance in Eureka's JSON or XML: {0}")]
+#[error("invalid Eureka instance in request body: {0}")]
 pub struct InvalidBody(#[from] BodyError);
 
 /// The parsing step that failed.
@@ -115,10 +117,11 @@ enum BodyError {
 }
 
 impl InstanceInfo {
-    /// Reads the body of a registration.
+    /// Parses a JSON or XML registration body.
     ///
     /// # Errors
-    /// The body is malformed, or a field is invalid.
+    ///
+    /// Fails if the body is malformed or a field is invalid.
     pub fn parse(body: &[u8]) -> Result<InstanceInfo, InvalidBody> {
         let document = if body.trim_ascii_start().starts_with(b"<") {
             xml_to_json(&String::from_utf8_lossy(body)).map_err(BodyError::Xml)?
@@ -131,7 +134,8 @@ impl InstanceInfo {
         Ok(instance)
     }
 
-    /// Older clients send no id. Eureka then uses the host.
+    /// Returns the instance ID. Like Eureka, falls back to the hostname for older clients that
+    /// don't send one.
     pub(super) fn id(&self) -> &str {
         match self.instance_id.as_str() {
             "" => &self.host_name,
@@ -140,7 +144,8 @@ impl InstanceInfo {
     }
 }
 
-/// Clients and servers send numbers and booleans with or without quotes.
+/// Deserializes a value that may or may not be quoted, since Eureka implementations differ on
+/// numbers and booleans.
 fn lenient<'de, D, T>(input: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -154,7 +159,7 @@ where
 
 fn texts<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<String, String>, D::Error> {
     let pairs = Option::<BTreeMap<String, Value>>::deserialize(input)?.unwrap_or_default();
-    // Java names the class of an empty map.
+    // Java clients serialize an empty map with an `@class` key, which isn't real metadata.
     Ok(pairs
         .into_iter()
         .filter(|(key, _)| key != "@class")

@@ -1,12 +1,13 @@
-//! The list of applications, and its deltas (pure).
+//! The Eureka application list and its deltas.
 //!
-//! A client verifies a delta by a hash that only counts the entries of each status. So the list has
-//! one *marker* with the status UNKNOWN, whose id changes with each version. A delta adds the new
-//! marker, and deletes the marker of the version in the client's cookie. A client that has missed a
-//! delta counts two markers, and fetches the full list.
+//! Clients verify deltas with a hash that only counts entries by status, so a missed delta can go
+//! unnoticed. To prevent that, the list includes a *marker* entry with status UNKNOWN and an ID
+//! that changes with every version. Each delta adds the new marker and deletes the one for the
+//! version in the client's cookie. A client that missed a delta ends up with two markers, fails the
+//! hash check and fetches the full list.
 //!
-//! A list in XML has no marker and no true deltas. Its clients keep no cookies, and Prometheus
-//! would take the marker for a target.
+//! XML lists have no marker and don't support real deltas, because XML clients don't store cookies
+//! and Prometheus would mistake the marker for a scrape target.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write};
@@ -22,14 +23,15 @@ use super::instance_info::{Action, InstanceInfo, InstanceStatus};
 use super::{mapping, slots};
 use crate::callers::views::fallback::Coverage;
 
-/// Maximum number of changes that are kept for deltas. A client that is further behind fetches the
-/// full list, which is encoded only once.
+/// Maximum number of changes retained for deltas. Clients that are further behind fetch the full
+/// list, which is encoded once and shared.
 const CHANGES_MAX: usize = 4_096;
 
-/// The application that has the marker. No service can have this name.
+/// The application that contains the marker. The name is reserved, so it can't clash with a
+/// service.
 const MARKER_APP: &str = "TRIMTAB";
 
-/// The entries of a service, by their ids.
+/// A service's entries, keyed by instance ID.
 pub(super) type Application = BTreeMap<Arc<str>, Entry>;
 
 #[derive(Debug, PartialEq)]
@@ -41,23 +43,25 @@ pub(super) struct Entry {
 #[derive(Debug, PartialEq)]
 enum Member {
     Registered(Arc<Instance>),
-    /// From the old Eureka.
+    /// An instance imported by the bridge.
     Imported(Arc<InstanceInfo>),
 }
 
 #[derive(Debug)]
 pub(super) struct List {
-    /// A random number that tells this list from the lists of other processes.
+    /// A random ID that distinguishes this list from those served by other processes.
     pub(super) id: u64,
-    /// The number of changes of entries.
+    /// The total number of entry changes so far.
     pub(super) sequence: u64,
     applications: BTreeMap<ServiceName, Application>,
     entries: usize,
-    /// The entries that changed last, the newest first.
+    /// Recently changed entries, newest first.
     changes: VecDeque<(ServiceName, Arc<str>)>,
 }
 
-/// The instances that get calls. Imported ones count as part of the group with most weight.
+/// Builds entries for the instances that should receive traffic.
+///
+/// Imported instances are treated as members of the highest-weighted group.
 pub(super) fn application(
     view: Option<&ServiceView>,
     imported: &[Arc<InstanceInfo>],
@@ -71,8 +75,8 @@ pub(super) fn application(
         })
         .collect();
 
-    // The old Eureka still lists an instance for some time after the instance has moved here. That
-    // entry is left out, so that the instance is not listed twice.
+    // The upstream server keeps listing an instance for a while after it migrates. Skip those
+    // entries to avoid duplicates.
     let has_migrated = |info: &InstanceInfo| {
         view.zip(mapping::instance_id(info.id()).ok())
             .is_some_and(|(view, id)| view.instances.get(&id).is_some())
@@ -100,14 +104,15 @@ pub(super) fn application(
         .collect()
 }
 
-/// A delta that makes a client fetch the full list, because no list has its hash.
+/// Builds an empty delta whose hash never matches, forcing the client to fetch the full list.
 ///
-/// py-eureka-client skips a delta that has the version of the last one. So each version is new.
+/// `version` should differ between calls, because py-eureka-client ignores a delta with the same
+/// version as the previous one.
 pub(super) fn mismatched_delta(version: u32) -> Value {
     applications(version, "FETCH_ALL_", &[])
 }
 
-/// The document with these applications, without its root.
+/// Builds the contents of an `applications` document.
 pub(super) fn applications(version: u32, hash: &str, applications: &[Value]) -> Value {
     json!({
         "versions__delta": version.to_string(),
@@ -131,7 +136,8 @@ impl List {
         self.applications.keys()
     }
 
-    /// Whether an entry has registered by Eureka's API, here or in the old Eureka.
+    /// Returns whether any listed instance registered through the Eureka API, either here or
+    /// upstream.
     pub(super) fn has_eureka_instances(&self) -> bool {
         let mut entries = self.applications.values().flat_map(BTreeMap::values);
         entries.any(|entry| match &entry.member {
@@ -140,12 +146,13 @@ impl List {
         })
     }
 
-    /// Replaces the entries of a service. `None` removes the service.
+    /// Replaces a service's entries, or removes the service if `new` is `None`.
     pub(super) fn set(&mut self, service: &ServiceName, new: Option<Application>) {
         let mut old = self.applications.remove(service).unwrap_or_default();
         self.entries = self.entries - old.len() + new.as_ref().map_or(0, BTreeMap::len);
 
-        // Each id of `new` is removed from `old`, so the ids that remain there were deleted.
+        // The filter also removes each ID in `new` from `old`, leaving only the deleted entries
+        // there.
         let changed: Vec<Arc<str>> = new
             .iter()
             .flatten()
@@ -163,21 +170,23 @@ impl List {
         }
     }
 
-    /// The number of changes after a sequence number. `None` if they are not known.
+    /// Returns the number of changes since `sequence`, or `None` if it's outside the retained
+    /// history.
     pub(super) fn changes_since(&self, sequence: u64) -> Option<usize> {
         let behind = self.sequence.checked_sub(sequence)?;
         let count = usize::try_from(behind).ok()?;
         (count <= self.changes.len()).then_some(count)
     }
 
-    /// One application, without its root. `None` if it is not listed.
+    /// Returns the contents of an `application` document, or `None` if the service isn't listed.
     pub(super) fn application(&self, service: &ServiceName) -> Option<Value> {
         let entries = self.applications.get(service)?.values();
         let instances: Vec<InstanceInfo> = entries.map(|entry| entry.info(service)).collect();
         Some(json!({ "name": service.as_str().to_ascii_uppercase(), "instance": instances }))
     }
 
-    /// Writes one application at a time, because all together take tens of megabytes.
+    /// Writes the full list as XML. Serializes one application at a time, since the list can reach
+    /// tens of megabytes.
     pub(super) fn write_xml(&self, output: &mut dyn Write) -> io::Result<()> {
         output.write_all(b"<applications>")?;
         Format::Xml.write("versions__delta", &1, output)?;
@@ -199,7 +208,7 @@ impl List {
         self.write(entries, output)
     }
 
-    /// Writes the last `count` changes.
+    /// Writes the last `count` changes as a JSON delta.
     pub(super) fn write_delta(&self, count: usize, output: &mut dyn Write) -> io::Result<()> {
         let changed: BTreeSet<_> = self.changes.iter().take(count).collect();
         let entries = changed.into_iter().map(|(service, id)| {
@@ -218,7 +227,8 @@ impl List {
         self.write(entries.chain(old_marker), output)
     }
 
-    /// Writes one entry at a time, because all together take tens of megabytes.
+    /// Writes `entries` and the current marker as JSON. Serializes one entry at a time, since the
+    /// list can reach tens of megabytes.
     fn write(
         &self,
         entries: impl Iterator<Item = InstanceInfo>,
@@ -236,7 +246,7 @@ impl List {
                 output.write_all(b",")?;
             } else {
                 let end = if current.is_empty() { "" } else { "]}," };
-                // The name of a service needs no escapes.
+                // Service names never need JSON escaping.
                 write!(output, r#"{end}{{"name":"{}","instance":["#, entry.app)?;
             }
             output.write_all(&serde_json::to_vec(&entry)?)?;
@@ -245,7 +255,7 @@ impl List {
         output.write_all(b"]}]}}")
     }
 
-    /// The part of Eureka's hash that counts the entries with the status UP.
+    /// Returns the component of Eureka's hash that counts UP entries.
     fn up_hashcode(&self) -> String {
         match self.entries {
             0 => String::new(),
@@ -258,7 +268,7 @@ impl List {
     }
 }
 
-/// An entry that no caller calls.
+/// Builds a stub entry for a marker or a deletion. Callers never send traffic to it.
 fn placeholder(app: &str, instance_id: String, action_type: Action) -> InstanceInfo {
     InstanceInfo {
         instance_id,

@@ -1,6 +1,7 @@
-//! Converts between Eureka's instances and those of the registry (pure).
+//! Converts between Eureka instances and registry instances.
 //!
-//! The fields that only Eureka has are metadata, so the state machine does not know them.
+//! Eureka-specific fields are stored as metadata, which keeps the state machine independent of
+//! Eureka.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -27,11 +28,14 @@ const SECURE_KEY: &str = "trimtab.eureka.secure";
 const STARTED_KEY: &str = "trimtab.eureka.started";
 const CHANGED_KEY: &str = "trimtab.eureka.changed";
 
-/// Lists the keys of the metadata that was invalid or too large, and was left out.
+/// Metadata key that lists the keys dropped for being invalid or too large.
 pub(super) const DROPPED_KEY: &str = "trimtab.eureka.dropped";
 const DROPPED_BYTES_MAX: usize = 200;
 
-/// URLs of the instance's own address are stored as paths, which instances share in memory.
+/// Metadata keys for the instance's URLs.
+///
+/// URLs that point to the instance's own address are stored as paths, so that instances can share
+/// the strings in memory.
 const URL_KEYS: [&str; 3] = [
     "trimtab.eureka.home",
     "trimtab.eureka.info",
@@ -41,11 +45,13 @@ const URL_KEYS: [&str; 3] = [
 const GROUP_KEY: &str = "trimtab.group";
 const ZONE_KEY: &str = "zone";
 
-/// The key of an instance's weight. The weight is never returned to callers, because Spring's
-/// weighted balancer would apply it a second time.
+/// Metadata key for an instance's weight.
+///
+/// The weight is already reflected in the instance's slots. It's never sent to callers, because
+/// Spring's weighted load balancer would apply it a second time.
 pub(super) const WEIGHT_KEY: &str = "weight";
 
-/// The duration of a lease by default, as in Eureka.
+/// Eureka's default lease duration.
 const LEASE_SECONDS: u32 = 90;
 
 pub(super) fn service(app: &str) -> Result<ServiceName, Invalid> {
@@ -58,7 +64,7 @@ pub(super) fn instance_id(original: &str) -> Result<InstanceId, Invalid> {
     let sanitized = original
         .trim_matches(is_special)
         .replace(|c| is_special(c) && !".-".contains(c), "_");
-    let rule = "must have a letter or digit, and at most 253 characters";
+    let rule = "must contain a letter or digit and be at most 253 characters long";
     InstanceId::parse(&sanitized)
         .map_err(|_| Invalid::new("eureka.instance.instance-id", original, rule))
 }
@@ -67,7 +73,7 @@ pub(super) fn is_eureka_instance(instance: &Instance) -> bool {
     instance.metadata().get(ID_KEY).is_some()
 }
 
-/// The id by which Eureka's clients know an instance.
+/// Returns the instance's ID as Eureka clients know it, before sanitization.
 pub(super) fn original_id(instance: &Instance) -> String {
     instance
         .metadata()
@@ -76,23 +82,27 @@ pub(super) fn original_id(instance: &Instance) -> String {
         .to_owned()
 }
 
-/// The registration of an instance, without what depends on its client or on the time. An instance
-/// that is not UP is STARTING.
+/// Converts a Eureka instance to a registration command.
 ///
-/// Invalid metadata is dropped, because the instance can serve without it. The group is the
-/// exception: the default group may be the one that gets calls.
+/// Fields that depend on the client or the current time are left for the caller to fill in. Any
+/// status other than UP becomes STARTING.
+///
+/// Invalid metadata is dropped, since the instance can serve without it. An invalid group is an
+/// error, though, because falling back to the default group could expose the instance to live
+/// traffic.
 ///
 /// # Errors
-/// The message names Spring's property.
+///
+/// Fails if a required field is invalid. The error identifies the Spring property to fix.
 pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
     let service = service(&info.app)?;
-    // Callers look up a service by its virtual host name. If that could differ from the name of the
-    // application, one service could take the calls of another.
+    // Callers look up services by virtual hostname. Allowing it to differ from the application name
+    // would let one service hijack another's traffic.
     if !info.vip_address.is_empty() && !info.vip_address.eq_ignore_ascii_case(&info.app) {
         return Err(Invalid::new(
             "eureka.instance.virtual-host-name",
             &info.vip_address,
-            "must be the name of the application",
+            "must match the application name",
         ));
     }
 
@@ -141,7 +151,7 @@ pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
     })
 }
 
-/// The entry of an instance, with one slot.
+/// Converts a registry instance to a Eureka instance with a single round-robin slot.
 pub fn to_info(service: &ServiceName, instance: &Instance) -> InstanceInfo {
     let stored = instance.metadata();
     let address = instance.address();
@@ -209,7 +219,7 @@ pub fn to_info(service: &ServiceName, instance: &Instance) -> InstanceInfo {
     }
 }
 
-/// The address that Spring calls: `hostName`, with the secure port if that is enabled.
+/// Returns the address that Spring would connect to, preferring the secure port if it's enabled.
 fn address(info: &InstanceInfo) -> Result<Address, Invalid> {
     let port = if info.secure_port.is_enabled {
         info.secure_port
@@ -220,11 +230,13 @@ fn address(info: &InstanceInfo) -> Result<Address, Invalid> {
         Ok(ip) => std::net::SocketAddr::new(ip, port.number).to_string(),
         Err(_) => format!("{}:{}", info.host_name, port.number),
     };
-    Address::parse(&address).map_err(|invalid| invalid.at("eureka.instance.hostname with its port"))
+    Address::parse(&address).map_err(|invalid| invalid.at("eureka.instance.hostname and port"))
 }
 
-/// The TTL of a lease. It is at least twice the interval of the keepalives, because an instance is
-/// SUSPECT after two thirds of its TTL, and that must not happen between two keepalives.
+/// Returns the lease TTL, extended if necessary to twice the keepalive interval.
+///
+/// An instance becomes suspect after two thirds of its TTL, which must not happen between regular
+/// keepalives.
 fn ttl(lease: LeaseInfo) -> Result<Ttl, Invalid> {
     let seconds = NonZeroU32::new(lease.duration_in_secs).map_or(LEASE_SECONDS, NonZeroU32::get);
     let millis = (u64::from(seconds) * 1_000).clamp(TTL_MS_MIN, TTL_MS_MAX);
@@ -238,7 +250,8 @@ fn ttl(lease: LeaseInfo) -> Result<Ttl, Invalid> {
     })
 }
 
-/// The pairs that Trimtab needs, and as many of the others as are valid and fit.
+/// Builds the instance's metadata from the required entries, plus any optional ones that are valid
+/// and fit.
 fn metadata<'a>(
     info: &'a InstanceInfo,
     address: &Address,
@@ -266,7 +279,7 @@ fn metadata<'a>(
         (STARTED_KEY, Some(info.last_updated_timestamp.to_string())),
         (CHANGED_KEY, Some(info.last_dirty_timestamp.to_string())),
         ("trimtab.protocol", Some("http1".to_owned())),
-        // This placeholder reserves room for the list of dropped keys, which replaces it below.
+        // Reserve space for the list of dropped keys, which is filled in below.
         (DROPPED_KEY, Some("-".repeat(DROPPED_BYTES_MAX))),
     ];
     let mut pairs: BTreeMap<_, _> = needed
@@ -284,7 +297,7 @@ fn metadata<'a>(
         .zip(urls)
         .chain([(metrics_endpoint::KEY, Some(actuator_metrics(info)))])
         .filter_map(|(key, value)| Some((key, value?)));
-    // The client's pairs come last, so that they can replace the protocol and the metrics endpoint.
+    // Apply the client's entries last so that they can override the protocol and metrics endpoint.
     let from_client = info
         .metadata
         .iter()
@@ -311,7 +324,7 @@ fn metadata<'a>(
     checked(pairs)
 }
 
-/// The path of `url` if the URL is at `origin`, and otherwise the whole URL.
+/// Strips `origin` from `url`. URLs with a different origin are returned unchanged.
 fn without_origin<'a>(url: &'a str, origin: &str) -> &'a str {
     match url.strip_prefix(origin) {
         Some(path) if path.starts_with('/') => path,
@@ -319,8 +332,10 @@ fn without_origin<'a>(url: &'a str, origin: &str) -> &'a str {
     }
 }
 
-/// Where Spring's Actuator serves the metrics of an instance. The path is derived from the URL of
-/// the health check, which shows the context path and Actuator's base path.
+/// Returns the instance's Spring Actuator metrics endpoint.
+///
+/// The path is derived from the health check URL, which includes the context path and Actuator's
+/// base path.
 fn actuator_metrics(info: &InstanceInfo) -> String {
     let health = info
         .health_check_url

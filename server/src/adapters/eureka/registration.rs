@@ -1,4 +1,4 @@
-//! The requests of an instance: register, keepalive, status and deregister.
+//! Handles Eureka registrations, keepalives, status changes and deregistrations.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,11 +27,12 @@ use crate::errors::from_invalid;
 use crate::instances::writer::{InstanceWriter, Reregistration};
 use crate::wall_clock;
 
-/// The reason that the history shows for a drain by Eureka's API. No decision depends on this text.
-const DRAIN_REASON: &str = "its status was set by Eureka's API";
+/// The reason recorded in the history for drains made through the Eureka API. For display only.
+const DRAIN_REASON: &str = "status set through the Eureka API";
 
-/// Of two guessed routes, the one with the earlier time wins. This delay of several centuries is
-/// added to the time of a client without TLS, so that its guess loses against any client with TLS.
+/// A penalty of several centuries, added to the start time in a plaintext client's route guess.
+///
+/// The guess with the earliest time wins, so TLS clients always take precedence.
 const PLAINTEXT_OFFSET: Duration = Duration::from_millis(1 << 44);
 
 #[derive(Debug)]
@@ -42,7 +43,7 @@ pub(super) struct Registrar {
     pub(super) bridge: Option<Arc<Bridge>>,
 }
 
-/// A request about one instance, of a service that its client may read.
+/// The instance that a request refers to. Only constructed if the client may read its service.
 pub(super) struct Target<'a> {
     registrar: &'a Registrar,
     client: &'a ClientConnection,
@@ -68,14 +69,14 @@ impl Registrar {
             original_id,
         };
         if target.is_plaintext() && !any_matches(&self.plaintext, &target.service) {
-            return Err(target.permission_denied("--eureka-plaintext does not name this service"));
+            return Err(target.permission_denied("the service isn't listed in --eureka-plaintext"));
         }
         Ok(target)
     }
 }
 
 impl Target<'_> {
-    /// Registers the instance. A client also sends each new status in this way.
+    /// Registers the instance. Clients also re-register to report status changes.
     pub(super) async fn register(&self, info: &InstanceInfo) -> Result<(), Status> {
         let components = self.components();
         self.client.require_service(&self.service)?;
@@ -86,7 +87,7 @@ impl Target<'_> {
         let before = self.stored_instance();
         self.check_conflicts(&command, before.as_deref())?;
         if let Some(keys) = command.instance.metadata.get(mapping::DROPPED_KEY) {
-            warn!(service = %self.service, instance = %self.id, keys, "dropped invalid metadata of a Eureka instance");
+            warn!(service = %self.service, instance = %self.id, keys, "dropped invalid metadata from Eureka registration");
         }
 
         let stored = before
@@ -100,15 +101,15 @@ impl Target<'_> {
             .as_ref()
             .is_some_and(|stored| stored.last_updated_timestamp == info.last_updated_timestamp);
 
-        // An outdated request is ignored in two cases: a replica that hung delivers it late, or a
-        // process reports DOWN after its successor has registered. Applying it would overwrite the
-        // newer state.
+        // Don't let a stale request overwrite newer state. This can happen when a stalled replica
+        // delivers a request late, or when a process reports DOWN after its replacement has
+        // registered.
         if is_stale && (is_same_process || is_down(info.status)) {
             return Ok(());
         }
 
-        // A process that reports DOWN keeps its lease, and only its status is set below. Any other
-        // request registers the instance again.
+        // A process that reports DOWN keeps its lease and is marked as draining below. Any other
+        // request re-registers the instance.
         let same_process = if is_same_process { before } else { None };
         let lease = match &same_process {
             Some(before) if is_down(info.status) => before.lease,
@@ -138,7 +139,7 @@ impl Target<'_> {
         let status = SetStatus {
             lease,
             status: DeclaredStatus::Draining,
-            reason: Reason::shortened("the application reports that it is not UP"),
+            reason: Reason::shortened("application reported a status other than UP"),
             sequence: 0,
             at: wall_clock::now(),
         };
@@ -146,7 +147,7 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// Renews the lease. NOT_FOUND makes the client register again at once.
+    /// Renews the lease. A `NOT_FOUND` error makes the client re-register immediately.
     pub(super) async fn renew(
         &self,
         status: InstanceStatus,
@@ -164,9 +165,9 @@ impl Target<'_> {
 
         let stored = mapping::to_info(&self.service, &instance);
 
-        // The client must register again if it has changes that the registry lacks, which a newer
-        // timestamp shows. A report of DOWN does not store its timestamp, so the timestamps are not
-        // compared while the instance stays down.
+        // A newer timestamp means that the registry has missed a change, so the client must
+        // re-register. DOWN reports don't update the stored timestamp, so skip the comparison while
+        // the instance stays down.
         let stays_down = is_down(status) && instance.status() == instance::Status::Draining;
         let is_up_again = status == InstanceStatus::Up && stored.status == InstanceStatus::Down;
         if is_up_again || (!stays_down && last_dirty_timestamp > stored.last_dirty_timestamp) {
@@ -200,7 +201,7 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// Drains the instance, or ends that drain. An operator's drain stays.
+    /// Drains or undrains the instance. A drain set by an operator can't be undone this way.
     pub(super) async fn set_drained(&self, is_drained: bool) -> Result<(), Status> {
         let instance = self.instance_to_change().await?;
         let process = mapping::to_info(&self.service, &instance).last_updated_timestamp;
@@ -217,7 +218,8 @@ impl Target<'_> {
                 let service = &self.service;
                 let id = &self.id;
                 return Err(Status::failed_precondition(format!(
-                    "an operator has drained this instance. To end that: trimtab instance undrain {service} {id}"
+                    "instance was drained by an operator. To undrain it, run: trimtab instance \
+                     undrain {service} {id}"
                 )));
             }
             (None, false) | (Some(_), true) => {}
@@ -227,7 +229,7 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// The entry of the instance, even if the instance gets no calls.
+    /// Returns the instance, whether or not it's receiving traffic.
     pub(super) fn get(&self) -> Result<InstanceInfo, Status> {
         self.components().cluster.require_caught_up()?;
         let instance = self
@@ -246,18 +248,18 @@ impl Target<'_> {
         })
     }
 
-    /// Refuses a registration that would replace an instance that is not the client's own.
+    /// Rejects a registration that would replace an instance that the client doesn't own.
     fn check_conflicts(&self, command: &Register, before: Option<&Instance>) -> Result<(), Status> {
-        // A client with a certificate may replace an instance that registered without TLS.
-        // Otherwise anybody could block an id by registering it first.
+        // Authenticated clients may replace plaintext registrations, so that nobody can squat on an
+        // ID by registering it first.
         if let Some(before) = before
             && (self.client.identity().is_none() || !is_plaintext_registration(before))
         {
             self.check_owner(before)?;
         }
 
-        // The registry removes an instance whose address another one registers. A client without
-        // TLS must not be able to remove an instance with a certificate in that way.
+        // Registering an address evicts the instance that previously had it. Plaintext clients must
+        // not be able to evict authenticated instances that way.
         let takes_address = |other: &Arc<Instance>| {
             *other.address() == command.instance.address && !is_plaintext_registration(other)
         };
@@ -270,7 +272,7 @@ impl Target<'_> {
                 .service(&self.service)
                 .is_some_and(|service| service.instances().any(takes_address))
         {
-            return Err(self.permission_denied("an instance with a certificate has this address"));
+            return Err(self.permission_denied("the address belongs to an instance that registered with a certificate"));
         }
         Ok(())
     }
@@ -289,8 +291,10 @@ impl Target<'_> {
         Ok(self.writer().register(batch, again).await?.lease)
     }
 
-    /// Guesses the route of a cluster that has lost its data. Eureka's clients cannot report the
-    /// route, so each proposes its own group with its start time, and the oldest release wins.
+    /// Guesses the service's route after the cluster has lost its data.
+    ///
+    /// Eureka clients can't report the route, so each instance proposes its own group along with
+    /// its start time, and the oldest release wins.
     fn guess_route(&self, command: &Register, info: &InstanceInfo) -> Option<KnownRoute> {
         let registry = self.components().cluster.raft.registry();
         let mut others = registry
@@ -301,8 +305,8 @@ impl Target<'_> {
             && info.status == InstanceStatus::Up
             && (!self.is_plaintext() || others.all(|other| is_plaintext_registration(other)));
 
-        // The earlier of the two timestamps is taken as the start, because Spring sets
-        // `lastDirtyTimestamp` to the present before it registers again.
+        // Use the earlier timestamp as the start time, because Spring resets `lastDirtyTimestamp`
+        // to the current time before re-registering.
         let times = [info.last_updated_timestamp, info.last_dirty_timestamp]
             .into_iter()
             .filter(|millis| *millis > 0)
@@ -318,11 +322,11 @@ impl Target<'_> {
         can_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since))
     }
 
-    /// Ends a drain that was set for an earlier process, as Eureka does. Otherwise a rolling
-    /// restart would leave all instances drained.
+    /// Clears a drain that applied to the instance's previous process, as Eureka does.
     ///
-    /// A client without timestamps registers only at its start or after a lost
-    /// lease, so each of its registrations counts as a new process.
+    /// Without this, a rolling restart would leave every instance drained. Clients that send no
+    /// timestamps only register on startup or after losing their lease, so each of their
+    /// registrations is treated as a new process.
     async fn clear_previous_drain(&self, info: &InstanceInfo) -> Result<(), Status> {
         let process = info.last_updated_timestamp;
         match self.drain().and_then(|drain| drain.process) {
@@ -351,7 +355,8 @@ impl Target<'_> {
             },
             reason: Reason::parse(reason).map_err(from_invalid)?,
             at: wall_clock::now(),
-            // Even the last ready instance may be drained, because it could report DOWN as well.
+            // Allow draining the last ready instance, since it could achieve the same by reporting
+            // DOWN.
             force: true,
             ..Change::default()
         };
@@ -365,7 +370,7 @@ impl Target<'_> {
         self.writer().adjust(command).await
     }
 
-    /// The current instance, if it is the one that the client means.
+    /// Returns the up-to-date instance, after checking that the client may modify it.
     async fn instance_to_change(&self) -> Result<Arc<Instance>, Status> {
         self.client.require_service(&self.service)?;
         self.components().cluster.raft.read_barrier().await?;
@@ -376,13 +381,14 @@ impl Target<'_> {
 
     fn check_owner(&self, instance: &Instance) -> Result<(), Status> {
         if self.is_plaintext() && !is_plaintext_registration(instance) {
-            return Err(self.permission_denied("the instance has registered with a certificate"));
+            return Err(self.permission_denied("the instance registered with a certificate"));
         }
         if !is_eureka_instance(instance) || mapping::original_id(instance) != self.original_id {
             let service = &self.service;
             let id = &self.id;
             return Err(Status::failed_precondition(format!(
-                "another instance of {service} has the id {id}. Set eureka.instance.instance-id"
+                "ID {id} is already used by another instance of {service}; set \
+                 eureka.instance.instance-id to a unique value"
             )));
         }
         Ok(())
@@ -419,14 +425,15 @@ impl Target<'_> {
     fn permission_denied(&self, reason: &str) -> Status {
         let service = self.service.as_str();
         let message = format!(
-            "this request for {service} needs TLS, because {reason}. To make a certificate: trimtab cert issue service/{service} --pkcs12 --out DIR"
+            "this request for {service} requires TLS because {reason}. To issue a certificate, \
+             run: trimtab cert issue service/{service} --pkcs12 --out DIR"
         );
         self.client.deny("Registration", Some(service), message)
     }
 
     fn not_found(&self) -> Status {
         Status::not_found(format!(
-            "instance {} of {} is not registered, or has changed",
+            "instance {} of {} is not registered, or its registration is out of date",
             self.id, self.service
         ))
     }

@@ -1,4 +1,6 @@
-//! The port for Eureka's API, and its routes. Each also has a row in `api/methods.rs`.
+//! The Eureka HTTP server and its routes.
+//!
+//! Every route must also be listed in `api/methods.rs`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -43,7 +45,7 @@ use crate::net::port::Port;
 /// How often acks are updated.
 const TICK: Duration = Duration::from_millis(250);
 
-/// A stopping replica waits for open requests at most this time.
+/// How long to wait for in-flight requests on shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -90,7 +92,7 @@ impl EurekaServer {
 
     /// Serves until the replica stops.
     pub(crate) async fn run(self, acceptor: Acceptor, components: Components) {
-        info!(address = %self.address, "serving Eureka's API");
+        info!(address = %self.address, "serving Eureka API");
 
         let settings = self.settings;
         let warmup = Arc::default();
@@ -186,19 +188,20 @@ fn routes(api: Api) -> Router {
         .with_state(Arc::new(api))
 }
 
-/// Refuses requests with the header `Origin`, which browsers set. Without TLS, any page in an
-/// engineer's browser could otherwise register instances.
+/// Rejects browser requests, identified by their `Origin` header.
+///
+/// On a plaintext port, any web page that an engineer visits could otherwise register instances.
 async fn reject_browser_requests(request: Request) -> Result<Request, HttpError> {
     if request.headers().contains_key(ORIGIN) {
-        return Err(Status::permission_denied("this port takes no requests of web pages").into());
+        return Err(Status::permission_denied("browser requests are not allowed on the Eureka port").into());
     }
     Ok(request)
 }
 
-/// Copies the reason for a refusal into the header `Location`, so that it appears in Spring's log.
+/// Copies the rejection reason into the `Location` header so that it appears in Spring's logs.
 ///
-/// Spring logs neither the body nor the reason phrase of an error, but it does log a `Location`
-/// that is not a valid URI. Other clients ignore that header in an error.
+/// Spring logs neither the body nor the reason phrase of an error response, but it does log a
+/// `Location` that isn't a valid URI. Other clients ignore the header on errors.
 async fn add_rejection_reason(method: Method, mut response: Response) -> Response {
     let status = response.status();
     if !status.is_client_error() || status == StatusCode::NOT_FOUND {
@@ -209,13 +212,13 @@ async fn add_rejection_reason(method: Method, mut response: Response) -> Respons
     };
 
     let reason = format!(
-        "Trimtab refuses the registration: {:.500}",
+        "Trimtab rejected the registration: {:.500}",
         rejection.message()
     );
     if let Ok(value) = HeaderValue::try_from(reason) {
         response.headers_mut().insert(LOCATION, value);
-        // Spring parses the body of a keepalive's response as an instance. It would fail on the
-        // error's body before it logs the header, so the body is removed.
+        // Drop the body from keepalive errors. Spring would try to parse it as an instance and fail
+        // before logging the header.
         if method == Method::PUT {
             response.headers_mut().remove(CONTENT_LENGTH);
             *response.body_mut() = Body::empty();
@@ -259,7 +262,7 @@ async fn application(
         .await)
 }
 
-/// The `vipAddress` of an instance is always the name of its application.
+/// Looks up an application by its `vipAddress`, which always equals the application name.
 async fn vip(
     api: Shared,
     client: Client,
@@ -281,7 +284,7 @@ async fn register(
     let info = InstanceInfo::parse(&body).map_err(|error| HttpError::invalid(error.to_string()))?;
     if !info.app.eq_ignore_ascii_case(&app) {
         return Err(HttpError::invalid(
-            "the path and the field app must name the same application",
+            "the app field must match the application name in the path",
         ));
     }
     api.registrar

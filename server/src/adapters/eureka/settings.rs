@@ -1,4 +1,4 @@
-//! The settings of the port for Eureka's API.
+//! Configuration for the Eureka adapter.
 
 use std::str::FromStr;
 
@@ -10,17 +10,17 @@ use crate::config::error::{ConfigError, invalid};
 
 #[derive(Clone, Debug, Default)]
 pub struct EurekaSettings {
-    /// The services that clients without TLS may read and register.
+    /// Services that plaintext clients may read and register.
     pub plaintext: Vec<ServicePattern>,
-    /// The services that are listed although no instance has registered by Eureka's API.
+    /// Services to list even if none of their instances registered through the Eureka API.
     pub export: Vec<ServicePattern>,
-    /// The URL of the old Eureka server.
+    /// The URL of the existing Eureka server to bridge to.
     pub bridge: Option<Uri>,
-    /// The services whose instances on that server are listed too.
+    /// Services whose instances are imported from the bridged server.
     pub import: Vec<ServicePattern>,
 }
 
-/// The name of a service, in which one `*` stands for any text.
+/// A service name that may contain a single `*` wildcard.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(try_from = "String")]
 pub struct ServicePattern(String);
@@ -43,7 +43,7 @@ impl FromStr for ServicePattern {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match ServiceName::parse_ignoring_case(&text.replacen('*', "x", 1)) {
             Ok(_) => Ok(Self(text.to_ascii_lowercase())),
-            Err(_) => Err("must be the name of a service with at most one *, such as shop-*"),
+            Err(_) => Err("must be a service name with at most one * wildcard, such as shop-*"),
         }
     }
 }
@@ -57,13 +57,13 @@ impl TryFrom<String> for ServicePattern {
 }
 
 impl EurekaSettings {
-    /// Refuses settings that would have no effect.
+    /// Rejects settings that would have no effect because a required flag is missing.
     pub(crate) fn check(self, has_port: bool, has_tls: bool) -> Result<Self, ConfigError> {
         let require = |setting: &'static str, needed: &str, is_present: bool| {
             if is_present {
                 Ok(())
             } else {
-                Err(invalid(setting, "set", format!("it needs {needed}")))
+                Err(invalid(setting, "set", format!("requires {needed}")))
             }
         };
 
@@ -84,11 +84,11 @@ impl EurekaSettings {
     }
 }
 
-/// The error does not repeat the URL, because it may have a password.
+/// Parses the `--eureka-bridge` URL. Errors omit the URL because it may contain a password.
 pub(crate) fn parse_bridge(url: &str) -> Result<Uri, ConfigError> {
     let is_valid =
         |url: &Uri| matches!(url.scheme_str(), Some("http" | "https")) && !url.path().contains(',');
-    let rule = "must be one URL, such as http://eureka:8761/eureka";
+    let rule = "must be a single URL, such as http://eureka:8761/eureka";
     url.parse()
         .ok()
         .filter(is_valid)

@@ -1,21 +1,23 @@
-//! Turns weights into slots of a round robin (pure).
+//! Converts weights to round-robin slots.
 //!
-//! Eureka's client gives an instance one slot for each name in its `vipAddress`.
+//! Eureka clients add an instance to the rotation once for each name in its `vipAddress`, so
+//! repeating the name increases the instance's share of traffic.
 
-/// With this many slots, the error of a share is about 0.17 points at most.
+/// The number of slots to aim for, which keeps shares accurate to about 0.17 percentage points.
 const TARGET_SLOTS: f64 = 300.0;
 
-/// This many slots are enough for shares down to 0.1 %. A smaller share still gets one slot.
+/// Upper bound on the target slot count, enough to represent a 0.1% share. Smaller shares still get
+/// one slot.
 const TARGET_SLOTS_MAX: f64 = 1_000.0;
 
-/// Bounds the slots if capacities differ much.
+/// Extra slots allowed per instance, which bounds the total when capacities vary widely.
 const PER_INSTANCE_MAX: f64 = 10.0;
 
-/// The slots of each instance. Each group has a weight above 0, and the capacities of its
-/// instances.
+/// Returns the number of slots for each instance, given each group's weight and instance
+/// capacities.
 ///
-/// The instances of the group with most weight all get the same slots for their capacity. An
-/// instance of another group may get none.
+/// Weights must be nonzero. In the highest-weighted group, slots are proportional to capacity.
+/// Instances in other groups may get no slots at all.
 pub(super) fn allocate(groups: &[(u32, Vec<u32>)]) -> Vec<Vec<usize>> {
     let total_weight: f64 = groups.iter().map(|(weight, _)| f64::from(*weight)).sum();
     let shares = |(weight, capacities): &(u32, Vec<u32>)| -> Vec<f64> {
@@ -40,7 +42,7 @@ pub(super) fn allocate(groups: &[(u32, Vec<u32>)]) -> Vec<Vec<usize>> {
         .fold(TARGET_SLOTS, f64::max)
         .min(TARGET_SLOTS_MAX);
 
-    // A step gives one slot to the smallest instance of the largest group.
+    // Grow the total in steps that each add one slot for the largest group's smallest instance.
     let smallest_share = shares(largest).into_iter().fold(1.0, f64::min);
     let instances = all_shares.iter().flatten().count();
     let step = f64::min(
@@ -66,7 +68,8 @@ pub(super) fn allocate(groups: &[(u32, Vec<u32>)]) -> Vec<Vec<usize>> {
         .collect()
 }
 
-/// Rounds the cumulative shares, so that the slots of a group add up.
+/// Converts a group's instance shares to slots, rounding the running total so that errors don't
+/// accumulate.
 fn divide(shares: &[f64], total: f64) -> Vec<usize> {
     let mut slots = Vec::with_capacity(shares.len());
     let mut sum: f64 = 0.0;
@@ -88,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn usual_shares_are_exact_with_few_slots() {
+    fn common_shares_are_exact_with_few_slots() {
         for (share, expected) in [(100, [1, 99]), (500, [1, 19]), (5_000, [1, 1])] {
             let groups = [share, 10_000 - share].map(|weight| (weight, vec![100; 3]));
             assert_eq!(allocate(&groups), expected.map(|slots| vec![slots; 3]));

@@ -1,8 +1,8 @@
-//! The time in which the instances of a lost or restored cluster register again.
+//! The warmup period that lets instances re-register after a cluster is recreated or restored.
 //!
-//! Each does so at its next keepalive. Until then the list is incomplete, and must not replace that
-//! of a running caller. The time begins when applications arrive, which can be long after the
-//! start.
+//! Each instance re-registers on its next keepalive. Until then, the list is incomplete and must
+//! not replace the one that running callers already have. The period starts when applications first
+//! connect, which can be long after the replica starts.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +14,7 @@ use super::mapping::is_eureka_instance;
 use crate::api::Components;
 use crate::wall_clock;
 
-/// This is the time of two of Spring's keepalives.
+/// Twice Spring's default keepalive interval.
 pub(super) const WARMUP_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
@@ -24,8 +24,9 @@ pub(super) struct Warmup {
 }
 
 impl Warmup {
-    /// Records a request that refers to a list or a lease that this replica does not know. In the
-    /// first minute, it shows that the cluster replaces an earlier one.
+    /// Records that a client referred to a list or lease unknown to this replica.
+    ///
+    /// During warmup, this indicates that the cluster is replacing an earlier one.
     pub(super) fn record_existing_client(&self) {
         self.has_existing_clients.store(true, Ordering::Relaxed);
     }
@@ -34,7 +35,8 @@ impl Warmup {
         self.has_existing_clients.load(Ordering::Relaxed)
     }
 
-    /// Call it only after the replica has caught up.
+    /// Returns whether warmup is in progress. The first call sets the deadline, so the replica must
+    /// have caught up by then.
     pub(super) fn is_active(&self, components: &Components) -> bool {
         let end = *self
             .end
@@ -43,7 +45,7 @@ impl Warmup {
     }
 }
 
-/// How long this cluster has had instances of Eureka's API, as far as its history shows.
+/// Estimates from service history how long this cluster has had Eureka instances.
 fn age(components: &Components) -> Duration {
     let registry = components.cluster.raft.registry();
     let services = registry.services().filter(|service| {
@@ -60,7 +62,8 @@ fn age(components: &Components) -> Duration {
         wall_clock::now().saturating_duration_since(at)
     });
     match components.cluster.settles_at {
-        // The history is that of the snapshot.
+        // After a restore, the history comes from the snapshot, so cap the age at the replica's
+        // uptime.
         Some(_) => age.min(components.cluster.started.elapsed()),
         None => age,
     }

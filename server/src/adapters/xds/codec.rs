@@ -1,7 +1,7 @@
-//! Decodes the requests and encodes the responses of xDS streams.
+//! Request decoding and response encoding for xDS streams.
 //!
-//! The generated services are not used. They decode any number of fields, and each stream keeps a
-//! buffer as large as its largest response.
+//! This replaces the generated services, which decode an unbounded number of fields and keep a
+//! per-stream buffer as large as the largest response.
 
 use futures_util::{Stream, StreamExt, stream};
 use http::Response;
@@ -35,7 +35,7 @@ static EXPORT: Shape = shape(32, &[(1, &shape(32, &[(2, &shape(96, &[(2, &METRIC
 static METRIC: Shape = shape(32, &[(7, &POINTS), (9, &POINTS)]);
 static POINTS: Shape = shape(64, &[(1, &shape(32, &[]))]);
 
-// The messages of `google.protobuf.Struct`. Each map takes about a kilobyte.
+// Shapes for `google.protobuf.Struct`. Each decoded map uses about a kilobyte.
 static STRUCT: Shape = shape(1_024, &[(1, &ENTRY)]);
 static ENTRY: Shape = shape(512, &[(2, &VALUE)]);
 static VALUE: Shape = shape(512, &[(5, &STRUCT), (6, &LIST)]);
@@ -60,7 +60,7 @@ pub(super) fn exports(body: Body) -> Streaming<ExportMetricsServiceRequest> {
     )
 }
 
-/// The response with these messages. It ends with the first error.
+/// Builds a streaming gRPC response from `messages`, ending at the first error.
 pub(super) fn responses<T: Message + 'static>(
     messages: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> Response<Body> {
@@ -91,7 +91,8 @@ mod tests {
         Struct { fields }
     }
 
-    /// Whether both types of requests accept a node whose metadata has this list.
+    /// Decodes a discovery request and a load report whose node metadata holds `count` copies of
+    /// `kind`. Returns each one's error code, if any.
     async fn codes(kind: Kind, count: usize) -> [Option<Code>; 2] {
         let values = vec![Value { kind: Some(kind) }; count];
         let node = Some(Node {
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn node_may_name_all_its_services_but_not_have_thousands_of_maps() {
+    async fn node_metadata_allows_full_service_list_but_rejects_excessive_maps() {
         let name = Kind::StringValue("x".repeat(63));
         assert_eq!(codes(name.clone(), SERVICES_MAX).await, [None; 2]);
         let maps = codes(Kind::StructValue(with_key(name)), 5_000).await;

@@ -1,4 +1,4 @@
-//! The settings of an Envoy, from `trimtab` in the metadata of its node (pure).
+//! Envoy settings, parsed from the `trimtab` object in the node metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,63 +14,65 @@ use crate::adapters::xds::names::SERVICES_MAX;
 
 const ENTRIES_MAX: usize = 256;
 
-/// Maximum length of the name of a host, a header or a cookie.
+/// Maximum length of a hostname, header name or cookie name.
 const NAME_BYTES_MAX: usize = 253;
-const NAME_RULE: &str = "must be 1 to 253 of [A-Za-z0-9._-]";
+const NAME_RULE: &str = "must be 1 to 253 characters from [A-Za-z0-9._-]";
 
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct EdgeConfig {
-    /// `services`: the services to route to. Empty: all.
+    /// `services`: the services to route to, or all services if empty.
     pub services: BTreeSet<ServiceName>,
-    /// `namespace`: makes the Envoy a gateway, which routes only to the services of this namespace.
+    /// `namespace`: runs Envoy as a gateway that only routes to services in this namespace.
     pub namespace: Option<SourceNamespace>,
-    /// `listen`: the address of a listener that is served by LDS.
+    /// `listen`: the address of the listener to configure through LDS.
     pub listen: Option<SocketAddr>,
     /// `ingress_listen`: the address of a gateway's second listener, which serves only `hosts`.
     pub ingress_listen: Option<SocketAddr>,
-    /// `group_names`: whether the host `GROUP.SERVICE` reaches that group.
+    /// `group_names`: whether requests can target a group with the hostname `GROUP.SERVICE`.
     pub has_group_names: bool,
-    /// `hosts`: public names in lower case, each with its service.
+    /// `hosts`: maps lowercase public hostnames to services.
     pub hosts: BTreeMap<String, ServiceName>,
-    /// `response_timeouts`: the seconds until the response headers, by service. `*`: of all others.
+    /// `response_timeouts`: how long to wait for each service's response headers. The `*` entry is
+    /// the default.
     pub response_timeouts: BTreeMap<String, Duration>,
     /// `keep_bucket_header`: whether callers on other machines may choose their bucket.
     pub keeps_bucket_header: bool,
-    /// `exports_requests`: whether its bootstrap exports the statistics of calls.
+    /// `exports_requests`: whether Envoy's bootstrap config exports request statistics.
     pub exports_requests: bool,
-    /// `no_methods`: whether these count all methods as one.
+    /// `no_methods`: disables the per-method breakdown of request statistics.
     pub has_no_methods: bool,
-    /// `no_bodies`: whether the samples for a rollout have only headers.
+    /// `no_bodies`: restricts response sampling during rollouts to headers.
     pub has_no_bodies: bool,
     /// `sticky_header` or `sticky_cookie`.
     pub sticky: Option<Sticky>,
-    /// `trusted_proxies`: the number of proxies before the Envoy.
+    /// `trusted_proxies`: the number of trusted proxies in front of Envoy.
     pub trusted_proxies: u8,
 }
 
-/// Where Envoy finds the bucket of a user. The names have only `[A-Za-z0-9._-]`.
+/// How Envoy determines a user's bucket. Names are restricted to `[A-Za-z0-9._-]`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Sticky {
-    /// The hash of the header with this name.
+    /// Hashes the value of the named header.
     Header(String),
-    /// The cookie with this name, which Envoy sets.
+    /// Stores the bucket in the named cookie.
     Cookie(String),
 }
 
 impl EdgeConfig {
     pub(super) fn from_metadata(fields: &BTreeMap<String, Value>) -> Result<EdgeConfig, XdsError> {
         let service = |value: &Value| ServiceName::parse_ignoring_case(text(value)?).ok();
-        let rule = format!("must be a list of at most {SERVICES_MAX} names of services");
+        let rule = format!("must be a list of at most {SERVICES_MAX} service names");
         let services = field(fields, "trimtab.services", &rule, |value| {
             list(value, SERVICES_MAX)?.iter().map(service).collect()
         })?;
 
-        let rule = format!("must map at most {ENTRIES_MAX} host names without a port to services");
+        let rule = format!("must map hostnames (without ports) to services, with at most {ENTRIES_MAX} entries");
         let hosts = field(fields, "trimtab.hosts", &rule, |value| {
             map(value, is_name, service)
         })?;
 
-        let rule = format!("must map at most {ENTRIES_MAX} services to 0.001 to 86400 seconds");
+        let rule = format!("must map services to timeouts between 0.001 and 86400 seconds, with at most \
+             {ENTRIES_MAX} entries");
         let timeouts = field(fields, "trimtab.response_timeouts", &rule, |value| {
             map(value, |key| key == "*" || is_name(key), seconds)
         })?;
@@ -80,12 +82,12 @@ impl EdgeConfig {
         };
         let rule = "must be IP:PORT, for example 127.0.0.1:8080";
         let address = |path| field(fields, path, rule, |value| text(value)?.parse().ok());
-        let proxies = field(fields, "trimtab.trusted_proxies", "must be 0 to 255", count)?;
+        let proxies = field(fields, "trimtab.trusted_proxies", "must be an integer from 0 to 255", count)?;
 
         let header = field(fields, "trimtab.sticky_header", NAME_RULE, name)?;
         let cookie = field(fields, "trimtab.sticky_cookie", NAME_RULE, name)?;
         if header.is_some() && cookie.is_some() {
-            let rule = "must not be set together with trimtab.sticky_header";
+            let rule = "cannot be combined with trimtab.sticky_header";
             return Err(XdsError::metadata("trimtab.sticky_cookie", rule));
         }
 
@@ -114,7 +116,7 @@ impl EdgeConfig {
     }
 }
 
-/// Reads an optional field. It breaks `rule` if `parse` returns `None`.
+/// Parses an optional field, using `rule` as the error message if `parse` returns `None`.
 fn field<T>(
     fields: &BTreeMap<String, Value>,
     path: &'static str,
@@ -142,7 +144,7 @@ fn name(value: &Value) -> Option<String> {
     text(value).filter(|name| is_name(name)).map(str::to_owned)
 }
 
-/// Reads an object, and converts its keys to lower case.
+/// Parses an object into a map with lowercase keys.
 fn map<T>(
     value: &Value,
     is_key: fn(&str) -> bool,

@@ -1,4 +1,4 @@
-//! Errors that end an xDS stream.
+//! Errors that terminate an xDS stream.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use crate::net::admission::rejection::AdmissionError;
 pub enum XdsError {
     #[error("node.metadata: {0} {1}")]
     Metadata(&'static str, String),
-    #[error("a stream has at most {max} {what}; {hint}")]
+    #[error("stream exceeds the limit of {max} {what}; {hint}")]
     TooMany {
         what: &'static str,
         max: usize,

@@ -1,7 +1,7 @@
-//! Resolves host names of instances, because xDS clients accept only IP addresses.
+//! Resolves instance hostnames, because xDS clients only accept IP addresses.
 //!
-//! The names of each service are looked up on their own. So a slow name server delays only the
-//! services that use it.
+//! Lookups run in *rounds*, each of which resolves all of one service's hostnames. Services are
+//! resolved independently, so a slow name server only delays the ones that depend on it.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -16,26 +16,26 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use trimtab_registry::name::{Address, ServiceName};
 use trimtab_registry::view::ServiceView;
 
-/// Interval between two lookups of a name.
+/// How often hostnames are re-resolved.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Timeout of a lookup. After a failure the previous address stays.
+/// Per-lookup timeout. If a lookup fails, the previous address stays in use.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A service waits for its first lookups at most this time. Then instances whose names are not
-/// resolved are left out.
+/// How long a service's updates wait for new hostnames to resolve before the unresolved instances
+/// are omitted.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often to look for services that have waited too long.
+/// How often to check for services that have exceeded [`PENDING_TIMEOUT`].
 const PENDING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of unused names that a service may have before they are dropped.
+/// Number of unused hostnames that a service can accumulate before they're pruned.
 const UNUSED_MAX: usize = 1_000;
 
-/// Maximum number of services whose names are looked up at a time.
+/// Maximum number of services to resolve concurrently.
 const SERVICES_MAX: usize = 16;
 
-/// Maximum number of lookups at a time for one service.
+/// Maximum number of concurrent lookups per service.
 const LOOKUPS_PER_SERVICE_MAX: usize = 8;
 
 /// Number of rounds after which an unused name is dropped.
@@ -45,33 +45,35 @@ const ROUNDS_KEPT: u64 = 2;
 pub(super) enum Resolution {
     Address(SocketAddr),
     NotFound,
-    /// The lookup is in progress.
+    /// The first lookup hasn't completed yet.
     Pending,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct HostResolver {
     services: Mutex<HashMap<ServiceName, Hosts>>,
-    /// Number of completed rounds of all services.
+    /// Incremented whenever any service completes a round or times out waiting for one.
     rounds: watch::Sender<u64>,
-    /// Wakes [`HostResolver::run`] when a service has names that were never looked up.
+    /// Wakes [`HostResolver::run`] when there are new hostnames to resolve.
     new_names: Notify,
 }
 
-/// The host names of one service.
+/// Resolution state for one service's hostnames.
 #[derive(Debug, Default)]
 struct Hosts {
     known: HashMap<Address, Host>,
-    /// Number of completed rounds of lookups.
+    /// Number of completed lookup rounds.
     round: u64,
-    /// Whether there are names that no round has looked up.
+    /// Whether hostnames have been added since the last round started.
     has_new: bool,
     /// Whether a round is in progress.
     is_busy: bool,
-    /// Since when there have always been names whose first lookup is in progress.
+    /// When the service started waiting for new hostnames. Cleared once none are pending.
     pending_since: Option<Instant>,
-    /// Whether the service has waited for longer than [`PENDING_TIMEOUT`]. While this is set, new names
-    /// begin no new wait. Otherwise one service could delay all updates of a client.
+    /// Whether the wait has exceeded [`PENDING_TIMEOUT`].
+    ///
+    /// While set, pending hostnames are reported as not found. This stops a service that keeps
+    /// adding hostnames from holding up all of a client's updates.
     is_overdue: bool,
 }
 
@@ -83,7 +85,9 @@ struct Host {
 }
 
 impl HostResolver {
-    /// Resolves an address of a service. The flag is true for host names, which may change.
+    /// Returns the cached resolution of `address`, scheduling a lookup if it's a new hostname.
+    ///
+    /// The flag is `true` if the address is a hostname, in which case the result may change.
     pub(super) fn find(&self, service: &ServiceName, address: &Address) -> (Resolution, bool) {
         if let Some(numeric) = address.numeric() {
             return (Resolution::Address(numeric), false);
@@ -108,8 +112,9 @@ impl HostResolver {
         }
     }
 
-    /// Drops names that the newest view does not have, if there are many. A service can register
-    /// new names at any rate.
+    /// Prunes hostnames that are no longer in `view`, once too many have accumulated.
+    ///
+    /// This bounds memory use, since a service can register new hostnames at any rate.
     pub(super) fn drop_unused(&self, view: &ServiceView) {
         let mut services = self.services();
         let Some(hosts) = services.get_mut(&view.service) else {
@@ -125,7 +130,7 @@ impl HostResolver {
         }
     }
 
-    /// Ends the wait of services that have waited too long.
+    /// Marks services that have exceeded [`PENDING_TIMEOUT`] as overdue and notifies subscribers.
     fn expire_pending(&self) {
         let mut services = self.services();
         let mut any_expired = false;
@@ -146,17 +151,17 @@ impl HostResolver {
         }
     }
 
-    /// Number of completed rounds of lookups for a service.
+    /// Returns the number of lookup rounds completed for `service`.
     pub(super) fn round(&self, service: &ServiceName) -> u64 {
         self.services().get(service).map_or(0, |hosts| hosts.round)
     }
 
-    /// Notifies after rounds.
+    /// Returns a receiver that is notified whenever resolutions may have changed.
     pub(super) fn rounds(&self) -> watch::Receiver<u64> {
         self.rounds.subscribe()
     }
 
-    /// Resolves names until it is cancelled.
+    /// Resolves hostnames until the future is dropped.
     pub(super) async fn run(&self) {
         let permits = Semaphore::new(SERVICES_MAX);
         let mut rounds = FuturesUnordered::new();
@@ -179,7 +184,7 @@ impl HostResolver {
             for (service, names) in new_rounds {
                 let permits = &permits;
                 rounds.push(async move {
-                    // This fails only if the semaphore is closed, which never happens here.
+                    // Acquiring can't fail, because the semaphore is never closed.
                     let _permit = permits.acquire().await;
                     self.look_up_all(&service, names).await;
                 });
@@ -187,8 +192,8 @@ impl HostResolver {
         }
     }
 
-    /// Begins a round for each service that has none in progress and is `due`. Returns the names
-    /// to look up for each of these services.
+    /// Starts a round for each idle service that matches `due`, and returns the hostnames to
+    /// resolve.
     fn start_rounds(&self, due: impl Fn(&Hosts) -> bool) -> Vec<(ServiceName, Vec<Address>)> {
         let mut new_rounds = Vec::new();
         for (service, hosts) in &mut *self.services() {
@@ -219,7 +224,7 @@ impl HostResolver {
             if let Some(host) = hosts.known.get_mut(&address) {
                 host.found = match (found, host.found) {
                     (Some(at), _) => Resolution::Address(at),
-                    // After a failed lookup, the previous address stays in use.
+                    // Keep the previous address if the lookup failed.
                     (None, before @ Resolution::Address(_)) => before,
                     (None, _) => Resolution::NotFound,
                 };
@@ -257,12 +262,10 @@ impl HostResolver {
     }
 }
 
-/// Looks up a host name. Of several addresses the lowest is returned, so that the result does not
-/// depend on their order.
+/// Resolves a hostname to its lowest address, so that the result is independent of record order.
 async fn look_up(address: &Address) -> Option<SocketAddr> {
     match timeout(LOOKUP_TIMEOUT, lookup_host(address.to_string())).await {
         Ok(Ok(addresses)) => addresses.min(),
-        // The lookup has failed or timed out.
         Ok(Err(_)) | Err(_) => None,
     }
 }
@@ -274,7 +277,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn names_are_looked_up_and_addresses_are_not() {
+    async fn resolves_hostnames_and_passes_through_ip_addresses() {
         let address = |text| Address::parse(text).expect("valid");
         let service = ServiceName::parse("catalog").expect("valid");
         let hosts = Arc::new(HostResolver::default());
@@ -286,7 +289,7 @@ mod tests {
         let mut rounds = hosts.rounds();
         let resolver = Arc::clone(&hosts);
         let task = tokio::spawn(async move { resolver.run().await });
-        rounds.changed().await.expect("it runs");
+        rounds.changed().await.expect("resolver should be alive");
         task.abort();
         let (Resolution::Address(found), true) = hosts.find(&service, &named) else {
             panic!("{:?}", hosts.find(&service, &named));
@@ -295,7 +298,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn service_with_ever_new_names_is_waited_for_once() {
+    async fn new_hostnames_do_not_extend_pending_timeout() {
         let service = ServiceName::parse("catalog").expect("valid");
         let hosts = HostResolver::default();
         let find = |number: usize| {
@@ -308,7 +311,7 @@ mod tests {
             tokio::time::advance(PENDING_CHECK_INTERVAL).await;
             hosts.expire_pending();
         }
-        assert!(rounds.has_changed().expect("it runs"));
+        assert!(rounds.has_changed().expect("resolver should be alive"));
         assert_eq!(
             (find(0), find(6)),
             (Resolution::NotFound, Resolution::NotFound)

@@ -1,4 +1,4 @@
-//! Reads the load reports (LRS) of an xDS client (pure).
+//! Interprets load reports (LRS) from xDS clients.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +12,14 @@ use super::report::{Report, Target};
 use crate::callers::reports::convert::time_in_flight;
 use crate::callers::views::encoded_view::Published;
 
-/// What the reports of a client mean.
+/// How to interpret a client's load reports.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum LoadReader {
-    /// Each status but OK is an error.
+    /// gRPC clients count every status other than OK as an error.
     Grpc,
-    /// Each attempt with 5xx or without a response is an error.
+    /// Envoy counts an attempt as an error if it gets a 5xx status or no response.
     Envoy,
-    /// This Envoy exports its calls, so they must not count again.
+    /// Ignores request and error counts, because this Envoy already exports them over OTLP.
     InFlightOnly,
 }
 

@@ -1,4 +1,4 @@
-//! Receives the load reports of xDS clients.
+//! The xDS load reporting service (LRS).
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ use crate::convert;
 
 const CLUSTERS_MAX: usize = 16_384;
 
-/// Load reporting stream of one client. The only response configures the reports.
+/// A client's load reporting stream. The server sends a single response, which configures
+/// reporting.
 #[derive(Debug)]
 pub(super) struct LoadReports {
     shared: SharedState,
@@ -65,11 +66,11 @@ impl LoadReports {
         }
     }
 
-    /// Adds a report to the load. Clients omit clusters without calls.
+    /// Records a load report. Clients omit clusters that had no traffic.
     fn add(&mut self, now: Duration, request: &LoadStatsRequest) -> Result<(), Status> {
         if request.cluster_stats.len() > CLUSTERS_MAX {
             return Err(Status::invalid_argument(format!(
-                "a load report has at most {CLUSTERS_MAX} clusters"
+                "load report exceeds the limit of {CLUSTERS_MAX} clusters"
             )));
         }
 
@@ -121,7 +122,7 @@ impl Stream for LoadReports {
             })));
         }
 
-        // Other tasks run before the next report.
+        // Yield to other tasks before reading the next report.
         context.waker().wake_by_ref();
         Poll::Pending
     }
@@ -137,7 +138,7 @@ impl Reporter {
         let client = ClientInfo::from_node(report.node.clone().unwrap_or_default())
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
 
-        // Several processes can have the same node id.
+        // Node IDs aren't necessarily unique, so add a random suffix.
         let id = format!("{}#{:08x}", client.name, rand::random::<u32>());
         let name = connection.qualified_id(&client.name);
         Ok(Reporter {

@@ -1,55 +1,59 @@
-//! Names of xDS resources (pure).
+//! Formats and parses xDS resource names.
 
 use trimtab_registry::instance::Protocol;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName, TlsIdentity};
 
-/// Route name for an Envoy that serves several services on one listener. It is not a valid service
-/// name.
+/// The route name for an Envoy that serves multiple services on one listener. It can't collide with
+/// a service name.
 pub const EDGE_ROUTE: &str = "trimtab:edge";
 
-/// Domain suffix of service names in URLs, as in the client crate.
+/// The domain suffix for service names in URLs. Matches the client crate.
 pub const DOMAIN: &str = ".trimtab";
 
 pub const SERVICES_MAX: usize = 1_024;
 
-/// Start of the sub-zone of a locality that has one instance.
+/// Sub-zone prefix for single-instance localities.
 const INSTANCE_PREFIX: &str = "instance-";
 
-/// Marks a cluster for calls that do not follow the weights.
+/// Cluster name marker for traffic that bypasses the weights.
 const BY_NAME: &str = "by-name";
 
-/// How a client connects to an instance. All endpoints of a cluster have the same.
+/// How a client connects to an instance. All endpoints in a cluster share the same transport.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Transport<'a> {
-    /// `None`: without TLS.
+    /// The TLS identity to verify, or `None` for plaintext.
     pub identity: Option<&'a TlsIdentity>,
-    /// `None`: the version of each request.
+    /// The HTTP version to use, or `None` to match the downstream request.
     pub protocol: Option<Protocol>,
 }
 
-/// How the calls of a cluster have chosen their group. Load reports name the cluster, so each has
-/// its own clusters.
+/// How a request's group was selected.
+///
+/// Load reports are broken down by cluster, so each variant uses separate clusters to keep its
+/// traffic distinguishable.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum RoutedBy {
     Weight,
-    /// A rule or the host of the request names the group. No other group takes these calls.
+    /// A rule or the request's hostname selected the group. These requests never fail over to
+    /// another group.
     Name,
 }
 
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Type {
-    /// CDS: the instances of a group that have the same [`Transport`].
+    /// CDS: a group's instances that share a [`Transport`].
     Cluster,
-    /// EDS: the addresses of a cluster.
+    /// EDS: a cluster's addresses.
     Endpoints,
-    /// LDS.
+    /// LDS: the entry point that refers a client to a route.
     Listener,
-    /// RDS: the weights of a service.
+    /// RDS: a service's weights and rules.
     Route,
 }
 
 impl Type {
-    /// The order in which updates are sent: clusters before the routes that use them.
+    /// All types in the order that updates are sent, with clusters ahead of the routes that use
+    /// them.
     pub const ALL: [Type; 4] = [Type::Cluster, Type::Endpoints, Type::Listener, Type::Route];
 
     pub fn url(self) -> &'static str {
@@ -61,19 +65,19 @@ impl Type {
         }
     }
 
-    /// The type with this URL, if it is supported.
+    /// Parses a type URL, returning `None` for unsupported types.
     pub fn from_url(url: &str) -> Option<Type> {
         Type::ALL.into_iter().find(|kind| kind.url() == url)
     }
 
-    /// Whether each response has the full state: resources missing in it are deleted.
+    /// Returns whether responses must list every resource, because clients delete any that are
+    /// omitted.
     pub fn is_full_state(self) -> bool {
         matches!(self, Type::Cluster | Type::Listener)
     }
 }
 
-/// The cluster of the instances of a group with this transport:
-/// `SERVICE/GROUP[+by-name][+PROTOCOL][/IDENTITY]`.
+/// Formats a cluster name as `SERVICE/GROUP[+by-name][+PROTOCOL][/IDENTITY]`.
 pub fn cluster(
     service: &ServiceName,
     group: &GroupName,
@@ -88,7 +92,8 @@ pub fn cluster(
     }
 
     if let Some(identity) = transport.identity {
-        // gRPC for Go takes a name with "://" for a URL, and requests only the end of its path.
+        // Escape `://`, or grpc-go would parse the name as a URL and request only the end of its
+        // path.
         let identity = identity.as_str().replace('%', "%25");
         name.extend(["/", &identity.replace("://", ":%2F%2F")]);
     }
@@ -96,7 +101,7 @@ pub fn cluster(
     name
 }
 
-/// The group with this cluster name. `None` for other names.
+/// Extracts the service and group from a cluster name, or returns `None` if it's malformed.
 pub fn group(cluster: &str) -> Option<(ServiceName, GroupName)> {
     let (service, rest) = cluster.split_once('/')?;
     Some((
@@ -105,7 +110,7 @@ pub fn group(cluster: &str) -> Option<(ServiceName, GroupName)> {
     ))
 }
 
-/// How the calls of a cluster have chosen their group.
+/// Returns whether a cluster carries traffic routed by weight or by name.
 pub fn routed_by(cluster: &str) -> RoutedBy {
     if markers(cluster).any(|marker| marker == BY_NAME) {
         RoutedBy::Name
@@ -114,7 +119,7 @@ pub fn routed_by(cluster: &str) -> RoutedBy {
     }
 }
 
-/// The protocol in a cluster name.
+/// Extracts the protocol from a cluster name.
 pub fn protocol(cluster: &str) -> Option<Protocol> {
     markers(cluster).find_map(Protocol::parse)
 }
@@ -124,17 +129,18 @@ fn markers(cluster: &str) -> impl Iterator<Item = &str> {
     group.split('+').skip(1)
 }
 
-/// The sub-zone of the locality that has only this instance.
+/// Returns the sub-zone for a locality that contains only `instance`.
 pub fn sub_zone(instance: &str) -> String {
     format!("{INSTANCE_PREFIX}{instance}")
 }
 
-/// The instance with this sub-zone. `None` if the locality may have several.
+/// Extracts the instance ID from a sub-zone, or returns `None` if it isn't a single-instance
+/// locality.
 pub fn instance(sub_zone: &str) -> Option<InstanceId> {
     InstanceId::parse(sub_zone.strip_prefix(INSTANCE_PREFIX)?).ok()
 }
 
-/// The service that the name of a resource of this type is about.
+/// Returns the service that a resource belongs to.
 pub fn resource_service(kind: Type, name: &str) -> Option<ServiceName> {
     match kind {
         Type::Cluster | Type::Endpoints => Some(group(name)?.0),
@@ -142,14 +148,15 @@ pub fn resource_service(kind: Type, name: &str) -> Option<ServiceName> {
     }
 }
 
-/// The TLS identity in a cluster name.
+/// Extracts the TLS identity from a cluster name.
 pub fn tls_identity(cluster: &str) -> Option<String> {
     let identity = cluster.splitn(3, '/').nth(2)?;
     Some(identity.replace("%2F", "/").replace("%25", "%"))
 }
 
-/// The service that a target names: `catalog`, `catalog:8080`, `catalog.trimtab` or
-/// `catalog.trimtab:8080`. Case is ignored.
+/// Extracts the service name from a target, ignoring case.
+///
+/// Accepts the forms `catalog`, `catalog:8080`, `catalog.trimtab` and `catalog.trimtab:8080`.
 pub fn service(target: &str) -> Option<ServiceName> {
     let target = &target.to_ascii_lowercase();
     let host = match target.rsplit_once(':') {

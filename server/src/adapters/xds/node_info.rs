@@ -1,4 +1,4 @@
-//! Identifies an xDS client by the `node` of its first request (pure).
+//! Identifies an xDS client from the `node` field of its first request.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,36 +16,41 @@ use crate::adapters::xds::user_agent::UserAgent;
 use crate::callers::counts::Origin;
 use crate::callers::kind::CallerKind;
 
-/// Maximum length of the name and version of a program.
+/// Maximum combined length of a user agent's name and version.
 const KIND_LENGTH_MAX: usize = 64;
 
-/// Maximum length of the path in `trimtab.certificates`. Each cluster that is sent to the client
-/// has it twice.
+/// Maximum length of the `trimtab.certificates` path, which appears twice in every TLS cluster sent
+/// to the client.
 const PATH_BYTES_MAX: usize = 256;
 
-/// Maximum length of `trimtab.part_of`. The names of a service and a group together are shorter.
+/// Maximum length of `trimtab.part_of`, enough for any service and group name.
 const PART_OF_BYTES_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct ClientInfo {
-    /// The node id. Several processes can have the same.
+    /// The node ID, which multiple processes may share.
     pub name: String,
-    /// Program and version, such as `envoy 1.40.0`.
+    /// The user agent and version, such as `envoy 1.40.0`.
     pub kind: String,
     pub user_agent: UserAgent,
-    /// The zone of its locality. May be empty.
+    /// The zone from the node's locality. May be empty.
     pub zone: String,
-    /// `trimtab.part_of` in the node metadata, as in `trimtab.v1.Hello`.
+    /// The release that the client belongs to, from `trimtab.part_of` in the node metadata. See
+    /// `trimtab.v1.Hello`.
     pub part_of: String,
-    /// Settings for an Envoy at the edge.
+    /// Envoy-specific settings.
     pub edge: EdgeConfig,
-    /// `trimtab.certificates` in the node metadata: `provider`, or a directory. `None`: the client
-    /// calls instances without TLS.
+    /// Where the client loads its certificates from, as set by `trimtab.certificates` in the node
+    /// metadata. If `None`, it connects to instances in plaintext.
     pub certificates: Option<CertificateSource>,
 }
 
 impl ClientInfo {
-    /// Reads the node of a request.
+    /// Parses a request's `node` field.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the `trimtab` metadata is invalid.
     pub fn from_node(node: Node) -> Result<ClientInfo, XdsError> {
         let kind = kind(&node.user_agent_name, node.user_agent_version_type);
 
@@ -72,7 +77,7 @@ impl ClientInfo {
         })
     }
 
-    /// Describes this client, which has this `name` in the registry, and runs on `host`.
+    /// Describes this client as a caller, given its name in the registry and its IP address.
     pub fn caller_kind(&self, name: &str, host: IpAddr) -> CallerKind {
         CallerKind {
             name: self.kind.clone(),
@@ -87,7 +92,7 @@ impl ClientInfo {
     }
 }
 
-/// The name and version of a program, such as `envoy 1.40.0`.
+/// Formats a user agent and version, such as `envoy 1.40.0`.
 fn kind(user_agent: &str, version: Option<UserAgentVersionType>) -> String {
     let version = match version {
         Some(UserAgentVersionType::UserAgentVersion(version)) => version,
@@ -101,7 +106,7 @@ fn kind(user_agent: &str, version: Option<UserAgentVersionType>) -> String {
         None => String::new(),
     };
 
-    // Other characters are dropped, so that the text cannot look like an identity.
+    // Restrict the character set so that a client can't pass its user agent off as an identity.
     let is_kept =
         |character: &char| character.is_ascii_alphanumeric() || " ._-".contains(*character);
     let kind: String = format!("{user_agent} {version}")
@@ -122,7 +127,8 @@ fn certificates(value: &Value) -> Result<CertificateSource, XdsError> {
             Ok(CertificateSource::Secrets(directory.to_owned()))
         }
         _ => {
-            let rule = "must be \"provider\" for gRPC clients, or for Envoy an absolute path of at most 256 bytes";
+            let rule = "must be \"provider\" (for gRPC clients) or an absolute path of at most 256 \
+                 bytes (for Envoy)";
             Err(XdsError::metadata("trimtab.certificates", rule))
         }
     }
@@ -187,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn name_of_a_program_cannot_make_it_another_kind_of_caller() {
+    fn user_agent_cannot_spoof_caller_profile() {
         for name in ["", " ", "DNS", "Eureka", "link"] {
             let node = Node {
                 user_agent_name: name.to_owned(),
@@ -202,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_metadata_is_refused_with_the_field() {
+    fn invalid_metadata_error_names_the_field() {
         let rejected = |key, value| {
             ClientInfo::from_node(node(&[(key, value)]))
                 .expect_err("invalid")
@@ -212,7 +218,7 @@ mod tests {
         assert!(rejected("services", string("catalog")).contains("trimtab.services"));
         let services = vec![string("catalog"); SERVICES_MAX + 1];
         let services = value(Kind::ListValue(ListValue { values: services }));
-        assert!(rejected("services", services).contains("at most 1024 names"));
+        assert!(rejected("services", services).contains("at most 1024 service names"));
         assert!(rejected("sticky_cookie", string("a\"b")).contains("trimtab.sticky_cookie"));
         assert!(rejected("group_names", string("no")).contains("trimtab.group_names"));
         assert!(rejected("certificates", string("file")).contains("trimtab.certificates"));

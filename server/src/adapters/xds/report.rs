@@ -1,4 +1,4 @@
-//! The calls in one report of an xDS client, by group and instance (pure).
+//! Aggregates the traffic in an xDS client's report by group and instance.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -22,25 +22,27 @@ use crate::callers::views::encoded_view::Published;
 pub(super) struct Report {
     pub(super) loads: HashMap<Subject, ReportedLoad>,
     pub(super) in_flight: RequestsByGroup,
-    /// Only from a gateway: the calls by the host that has made them, and the called service.
+    /// Request counts by source host and destination service. Only gateways report these.
     pub(super) origins: HashMap<(IpAddr, ServiceName), Requests>,
 }
 
-/// The cluster and the locality of some calls.
+/// The destination of reported traffic, resolved from its cluster and locality.
 #[derive(Debug)]
 pub(super) struct Target {
     latest: Arc<Published>,
-    /// The subject of these calls, with no group set.
+    /// The key that the traffic is recorded under, with the group left unset.
     subject: Subject,
-    /// The group of the cluster, unless it has ended.
+    /// The group that the route selected, or `None` if it no longer exists.
     routed: Option<GroupName>,
-    /// The group of the locality, which took the calls. After a fallback it differs from `routed`.
+    /// The group that actually served the traffic. Differs from `routed` after a fallback.
     pub(super) group: GroupName,
 }
 
 impl Target {
-    /// `None` for an unknown service or group, so that a client cannot make this replica store
-    /// names without bound. `region` is empty for calls without a locality.
+    /// Resolves a cluster name and locality region. `region` is empty if there was no locality.
+    ///
+    /// Returns `None` for unknown services and groups, so that clients can't make the replica store
+    /// an unbounded number of names.
     pub(super) fn find(
         cluster: &str,
         region: &str,
@@ -67,7 +69,8 @@ impl Target {
         &self.subject.service
     }
 
-    /// The subject of an instance of the group, and whether its successful calls are counted too.
+    /// Returns the subject for the instance named by `sub_zone`, and whether to count its
+    /// successful requests as well as its failures.
     fn instance(&self, sub_zone: &str) -> Option<(Subject, bool)> {
         let view = &self.latest.present()?.view;
         let id = names::instance(sub_zone)?;
@@ -93,13 +96,13 @@ impl Target {
 }
 
 impl Report {
-    /// Adds calls that reached a locality.
+    /// Records requests against both their group and their instance.
     pub(super) fn add_requests(&mut self, target: &Target, sub_zone: &str, load: Load) {
         self.add_to_instance(target, sub_zone, load);
         self.add_to_group(target, load);
     }
 
-    /// Adds calls only to their instance, if the sub-zone names one.
+    /// Records requests against the instance named by `sub_zone`, if any, but not its group.
     pub(super) fn add_to_instance(&mut self, target: &Target, sub_zone: &str, load: Load) {
         if let Some((subject, counts_successes)) = target.instance(sub_zone) {
             let instance_load = Load {
@@ -117,17 +120,17 @@ impl Report {
         }
     }
 
-    /// Adds calls only to their group.
+    /// Records requests against their group only.
     pub(super) fn add_to_group(&mut self, target: &Target, load: Load) {
         self.add(target.subject(Some(target.group.clone())), load);
-        // After a fallback, the calls also count as unreachable for the group they were meant for.
+        // After a fallback, also record that the intended group was unreachable.
         if target.routed.as_ref() != Some(&target.group) {
             self.add_unreachable(target, load.requests);
         }
     }
 
-    /// Adds the time of successful calls to an instance. The time of the instance's group is not
-    /// added here, because it comes from a histogram.
+    /// Records the total latency of an instance's successful requests. Group latency is recorded
+    /// separately, from a histogram.
     pub(super) fn add_instance_latency(
         &mut self,
         target: &Target,
@@ -143,8 +146,10 @@ impl Report {
         }
     }
 
-    /// Adds calls that no instance accepted. Calls by rule or by name count for the group that
-    /// they named. Calls by weight count without a group, and as unreachable for their cluster.
+    /// Records requests that never reached an instance.
+    ///
+    /// Requests routed by name count as failures of the named group. Requests routed by weight
+    /// count as failures with no group, and increment the intended group's unreachable count.
     pub(super) fn add_dropped(&mut self, target: &Target, requests: u64) {
         let mut subject = target.subject(None);
         if subject.is_by_name {
@@ -166,8 +171,8 @@ impl Report {
         }
     }
 
-    /// Adds samples, except after a fallback: Envoy has then taken the response for one of the
-    /// wrong release.
+    /// Records response samples. Samples from a fallback are discarded, because Envoy attributed
+    /// them to the wrong release.
     pub(super) fn add_samples(&mut self, target: &Target, sampled: SampleKey, responses: u64) {
         if target.routed.as_ref() == Some(&target.group) {
             let subject = target.subject(Some(target.group.clone()));

@@ -1,8 +1,8 @@
-//! Envoy's statistics of calls: by method and status, with latency and bytes.
+//! Envoy request statistics: counts, latency and response size by method and status.
 //!
-//! Access loggers count each request when it ends. The OTLP sink exports the differences each
-//! second, to any replica. A change of the loggers would drain the listener. So they export raw
-//! codes, and the replica classifies them.
+//! Access loggers count each request as it completes, and an OTLP sink exports the deltas to any
+//! replica once per second. Reconfiguring the loggers would drain the listener, so they export raw
+//! status codes and leave classification to the replica.
 
 pub mod config;
 pub(super) mod reader;

@@ -1,7 +1,8 @@
-//! Builds xDS resources (pure).
+//! Builds xDS resources.
 //!
-//! Equal content has equal bytes, and so the same version on every replica. A client that moves to
-//! another replica gets no update. Comments name the clients that need a field.
+//! Encoding is deterministic and versions are content hashes, so identical resources have the same
+//! version on every replica. A client that switches replicas therefore sees no change. Where a
+//! field exists for the sake of particular clients, a comment says which.
 
 use std::net::SocketAddr;
 
@@ -34,7 +35,7 @@ const LUA_PER_ROUTE: &str = "type.googleapis.com/envoy.extensions.filters.http.l
 pub struct Resource {
     /// Hash of the content.
     pub version: u64,
-    /// The content, shared by all clients.
+    /// The encoded resource, shared between clients.
     pub body: Any,
 }
 

@@ -1,4 +1,4 @@
-//! Decides which clusters get a call: by rules, by its bucket, or by the weights (pure).
+//! Maps a service's rules, buckets and weights to xDS clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -12,47 +12,48 @@ use trimtab_registry::view::ServiceView;
 use super::names::{self, RoutedBy, Transport};
 use crate::callers::views::fallback::Coverage;
 
-/// Clusters and their weights, sorted by name. The weights are above 0 and their sum is a `u32`,
-/// because clients reject others.
+/// Weighted clusters, sorted by name. Clients require nonzero weights whose sum fits in a `u32`.
 pub type Split = Vec<(String, u32)>;
 
-/// The transports of the instances of each group, each with its share of the group's calls.
+/// How each group's traffic is divided among the transports that its instances use.
 pub type Shares<'a> = BTreeMap<&'a GroupName, Vec<(Transport<'a>, u64)>>;
 
-/// The content of the route of a service. The first of rules, buckets and weights that matches a
-/// call decides.
+/// A service's routing table. Requests are matched against rules first, then buckets, then weights.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Routing {
-    /// The rules that apply now, in order.
+    /// The rules currently in effect, in match order.
     pub rules: Vec<(Condition, Split)>,
-    /// Ranges of the header `trimtab-bucket`. Empty if one group gets all calls.
+    /// Destinations by `trimtab-bucket` header range. Empty if one group receives all traffic.
     pub buckets: Vec<(Range<u32>, Split)>,
     pub weights: Split,
-    /// The name `GROUP.SERVICE` of each group, for an Envoy that serves these names.
+    /// Destinations by `GROUP.SERVICE` hostname. Empty unless the Envoy enables group names.
     pub group_names: Vec<(ServiceName, Split)>,
-    /// Clusters that get no calls yet. The route names them so that the client subscribes to them.
+    /// Clusters that receive no traffic yet, but are listed so that the client subscribes to them.
     pub announced: Split,
     pub details: Details,
-    /// The names of all clusters that the route mentions, including the announced ones.
+    /// Every cluster that the route references, including announced ones.
     clusters: BTreeSet<String>,
 }
 
-/// What an Envoy reports besides the status and the latency of each call. Details cost it much CPU
-/// time, so it reports them only while they are needed.
+/// What Envoy reports in addition to each request's status and latency.
+///
+/// Collecting details is CPU-intensive, so they're only enabled while needed.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Details {
     None,
-    /// The method, the set of sticky users, the instance and the size.
+    /// The method, sticky bucket set, instance and response size.
     Methods,
-    /// The same as `Methods`, and also samples of the responses.
+    /// Everything in `Methods`, plus response samples.
     Samples {
         canary: GroupName,
     },
 }
 
 impl Details {
-    /// Chooses the details for a service. `has_alarm` says that calls to the service fail, in which
-    /// case `trimtab status` should name their methods.
+    /// Chooses the level of detail for a service.
+    ///
+    /// `has_alarm` means that requests are failing, in which case `trimtab status` needs to show
+    /// the affected methods.
     pub(super) fn new(view: &ServiceView, has_alarm: bool) -> Details {
         let is_split = view.effective_route().weights.only().is_none();
         match view.canary.clone() {
@@ -133,8 +134,8 @@ impl Routing {
         self
     }
 
-    /// The clusters that can get calls. The buckets are not read, because they have the same
-    /// clusters as the weights.
+    /// Returns the clusters that can receive traffic. Skips `buckets`, which uses the same clusters
+    /// as `weights`.
     fn clusters_with_traffic(&self) -> impl Iterator<Item = &String> {
         self.rules
             .iter()
@@ -145,7 +146,8 @@ impl Routing {
             .map(|(name, _)| name)
     }
 
-    /// This routing, with the new clusters of `next` announced. `None` if `next` has none.
+    /// Returns a copy of this routing that announces the clusters added by `next`, or `None` if it
+    /// adds none.
     pub(super) fn announcing(&self, next: &Routing) -> Option<Routing> {
         let in_use: BTreeSet<&String> = self.clusters_with_traffic().collect();
         let announced: Split = next
@@ -165,12 +167,11 @@ impl Routing {
         Some(routing.with_clusters())
     }
 
-    /// Infers the routing that a client got on an earlier stream from the clusters that it
-    /// subscribes to.
+    /// Infers a reconnected client's previous routing from its cluster subscriptions.
     ///
-    /// Returns `None` if the clusters do not determine the routing: there is not exactly one for
-    /// weighted calls, or one belongs to no current rule. A guess could send all calls to a canary,
-    /// or the calls of a rule to another group.
+    /// Returns `None` unless exactly one cluster is routed by weight and all others belong to
+    /// current rules. Guessing in ambiguous cases could send all traffic to a canary, or a rule's
+    /// traffic to the wrong group.
     pub(super) fn restricted_to(&self, clusters: &BTreeSet<&String>) -> Option<Routing> {
         let weighted = clusters
             .iter()
@@ -190,22 +191,22 @@ impl Routing {
         is_complete.then_some(routing)
     }
 
-    /// The clusters that the route names.
+    /// Returns every cluster that the route references.
     pub fn clusters(&self) -> &BTreeSet<String> {
         &self.clusters
     }
 }
 
-/// Whether a group has an instance that counts as alive.
+/// Returns whether the group has any instance that is considered alive.
 fn is_ready(coverage: &Coverage<'_>, name: &GroupName) -> bool {
     let group = coverage.groups.iter().find(|group| group.name == name);
     group.is_some_and(|group| group.ready_capacity > 0 || group.weight > 0)
 }
 
-/// The group of each range of buckets, as in the client crate (`balance/hash_buckets.rs` there).
+/// Assigns bucket ranges to groups, matching the client crate's `balance/hash_buckets.rs`.
 ///
-/// The range of a group that takes no calls is divided among the others, so that their own buckets
-/// do not move.
+/// If a group can't receive traffic, its range is divided among the other groups without moving
+/// their existing buckets.
 fn bucket_ranges<'a>(
     route: &'a Route,
     coverage: &Coverage<'a>,
@@ -216,12 +217,12 @@ fn bucket_ranges<'a>(
         .filter(|group| group.weight > 0)
         .map(|group| (group.name, group.weight))
         .collect();
-    // A single group gets all calls, whatever their buckets are.
+    // Buckets are irrelevant when a single group receives all traffic.
     if active.len() < 2 {
         return Vec::new();
     }
 
-    // The calls go to fallback groups, for which the route has no ranges to preserve.
+    // Traffic is going to fallback groups, which have no existing ranges to preserve.
     if coverage.level != Level::Weighted {
         return divide(0..WHOLE, &active);
     }
@@ -233,8 +234,8 @@ fn bucket_ranges<'a>(
         found.map(|(_, weight)| *weight)
     };
 
-    // A group that takes no calls first gets the range of its weight in the route. That range is
-    // then divided among the active groups.
+    // Lay out the ranges as if unavailable groups still had their configured weights, then divide
+    // each unavailable group's range among the active groups.
     let ordered: Vec<(&GroupName, u32)> = order
         .iter()
         .map(|group| {
@@ -253,7 +254,7 @@ fn bucket_ranges<'a>(
         .collect()
 }
 
-/// Divides a range by weight. Leaves out empty parts.
+/// Splits a range among groups in proportion to weight, omitting empty subranges.
 fn divide<'a>(
     range: Range<u32>,
     groups: &[(&'a GroupName, u32)],
@@ -275,7 +276,7 @@ fn divide<'a>(
     parts
 }
 
-/// Leaves out weights of 0, and scales the others so that their sum is a `u32`.
+/// Drops zero weights and scales the rest so that their sum fits in a `u32`.
 fn fit(mut weights: Vec<(String, u64)>) -> Split {
     weights.retain(|(_, weight)| *weight > 0);
     weights.sort();
@@ -283,8 +284,8 @@ fn fit(mut weights: Vec<(String, u64)>) -> Split {
     let sum: u64 = weights.iter().map(|(_, weight)| weight).sum();
     let divisor = match sum / u64::from(u32::MAX) + 1 {
         1 => 1,
-        // The scaled weights use only half of the range of a `u32`. That leaves room for the small
-        // weights that the division turns into 0, and that are raised to 1 below.
+        // Scale to half the `u32` range, leaving headroom for tiny weights that are rounded up to 1
+        // below.
         divisor => divisor * 2,
     };
 
@@ -304,7 +305,7 @@ mod tests {
     use crate::adapters::xds::snapshot::{Audience, Preferences, ServiceSnapshot};
     use crate::callers::views::fallback::testing::Catalog;
 
-    /// Each range with its cluster.
+    /// Formats each bucket range along with its cluster.
     fn buckets(catalog: &Catalog) -> Vec<String> {
         let snapshot = ServiceSnapshot::new(
             &catalog.view(),
@@ -319,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn group_that_takes_no_calls_moves_only_its_own_buckets() {
+    fn only_buckets_of_unavailable_group_are_reassigned() {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
         assert!(buckets(&catalog).is_empty());
         catalog.set_weights(&[("v1", 8_000), ("v2", 2_000)]);

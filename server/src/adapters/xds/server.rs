@@ -1,13 +1,13 @@
-//! The xDS server. Its port is closed until the replica has caught up, and at times while there is
-//! no leader.
+//! The xDS server, which opens and closes its port to steer clients toward healthy replicas.
 //!
-//! xDS clients trust every response: a service that is missing in it is deleted, and its calls
-//! fail. So a replica that has not caught up does not listen.
+//! xDS clients treat every response as authoritative: if a service is missing, they delete it and
+//! its requests fail. A replica therefore doesn't listen until it has caught up.
 //!
-//! xDS clients also stay connected as long as they can. A replica without a leader may have old
-//! weights. It closes all connections and the port for 10 s, so that clients connect to another
-//! replica. Then it serves for 50 s, for clients that reach no other replica, and repeats this
-//! until there is a leader. While only other replicas can serve, the port stays closed.
+//! xDS clients also stay connected for as long as possible, even to a leaderless replica whose
+//! weights may be stale. Such a replica drops all connections and closes the port for 10 seconds to
+//! force a failover. It then serves for 50 seconds, for clients that can't reach any other replica,
+//! and repeats the cycle until it has a leader. If other replicas can serve but this one can't, the
+//! port stays closed.
 
 use std::future::ready;
 use std::io;
@@ -50,19 +50,20 @@ use crate::raft::health::Health;
 use crate::raft::serving::Serving;
 use crate::tasks::propagate_panic;
 
-/// How long the connections get to end when the port closes, before their server is aborted.
+/// Grace period for connections to finish after the port closes, before the server task is aborted.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Interval between two attempts to bind the address.
+/// Delay between bind attempts.
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// How long the port stays closed. gRPC reconnects after about 1, 3, 5 and 9 s.
+/// How long a leaderless replica keeps the port closed. This covers gRPC's reconnect attempts at
+/// about 1, 3, 5 and 9 seconds.
 const LEADERLESS_CLOSED_PERIOD: Duration = Duration::from_secs(10);
 
-/// How long a replica without a leader serves before it closes the port again.
+/// How long a leaderless replica serves before closing the port again.
 const LEADERLESS_OPEN_PERIOD: Duration = Duration::from_secs(50);
 
-/// A bound address that does not listen yet.
+/// An xDS server that is bound but not yet listening.
 #[derive(Debug)]
 pub struct XdsServer {
     address: SocketAddr,
@@ -94,18 +95,19 @@ impl XdsServer {
             };
             match opened.and_then(|bound| bound.socket.listen(BACKLOG)) {
                 Ok(listener) => {
-                    info!(%address, "xDS clients can connect");
+                    info!(%address, "serving xDS");
                     serve_while_open(listener, acceptor.clone(), &components).await;
                 }
                 Err(error) => {
-                    warn!(%address, %error, "cannot listen for xDS clients; trying again");
+                    warn!(%address, %error, "failed to listen on the xDS port; retrying");
                     sleep(BIND_RETRY_DELAY).await;
                     continue;
                 }
             }
 
             if components.cluster.is_isolated() && !stop.is_cancelled() {
-                info!(%address, "no leader: closed for {LEADERLESS_CLOSED_PERIOD:?}, so that xDS clients look for another replica");
+                info!(%address, "no leader; closing the xDS port for {LEADERLESS_CLOSED_PERIOD:?} so that \
+                     clients fail over to another replica");
                 let has_leader = components
                     .cluster
                     .raft
@@ -119,7 +121,7 @@ impl XdsServer {
     }
 }
 
-/// Waits until this replica may serve views.
+/// Waits until this replica has caught up and any settling period after a restore has passed.
 async fn caught_up(components: &Components) {
     if let Some(at) = components.cluster.settles_at {
         sleep_until(at).await;
@@ -127,31 +129,31 @@ async fn caught_up(components: &Components) {
 
     let mut status = components.cluster.raft.status();
     if status.wait_for(|status| status.caught_up).await.is_err() {
-        // Raft has stopped, and the replica is stopping.
+        // Raft has stopped, so the replica is about to shut down.
         components.cluster.stop.cancelled().await;
     }
 }
 
-/// Waits until this replica can serve.
 async fn until_serving(components: &Components) {
     let can_serve = |health: &Health| health.serving == Serving::Yes;
     components.cluster.raft.wait_for_health(can_serve).await;
 }
 
-/// Waits until this replica cannot serve.
 async fn until_not_serving(components: &Components) {
     let cannot_serve = |health: &Health| health.serving != Serving::Yes;
     components.cluster.raft.wait_for_health(cannot_serve).await;
 }
 
-/// Waits until clients should connect to another replica: this one lost the leader, or has served
-/// for [`LEADERLESS_OPEN_PERIOD`] without one. Never returns for a single replica.
+/// Waits until clients should fail over to another replica.
+///
+/// Completes when this replica loses its leader, or has served without one for
+/// [`LEADERLESS_OPEN_PERIOD`]. Never completes in a single-replica cluster.
 async fn should_close(components: &Components) {
     let handle = &components.cluster.raft;
     loop {
         if components.cluster.is_isolated() {
             let reconnected = handle.wait_for_health(|health| !health.is_isolated());
-            // The result is not needed, because the check below shows whether a leader is back.
+            // Ignore the result, since the leader is checked again below.
             let _ = timeout(LEADERLESS_OPEN_PERIOD, reconnected).await;
         } else {
             handle.wait_for_health(Health::is_isolated).await;
@@ -219,7 +221,8 @@ struct Service {
 }
 
 impl Service {
-    /// Returns when a stream of this client must end.
+    /// Returns a future that completes when the port closes or the client's connection starts
+    /// shutting down.
     fn end_of_stream(&self, client: &ClientConnection) -> impl Future<Output = ()> + use<> {
         let closing = self.closing.clone();
         let leaving = client.shutdown.clone();
@@ -231,7 +234,7 @@ impl Service {
         }
     }
 
-    /// Counts the calls in one export of an Envoy.
+    /// Records the request statistics in an Envoy export.
     fn count_export(
         &self,
         client: &ClientConnection,
@@ -259,7 +262,7 @@ impl Service {
         shared.callers.set_long_requests(now, report.in_flight);
     }
 
-    /// Counts the calls of a gateway as dependencies of the releases on the calling hosts.
+    /// Records a gateway's traffic as dependencies of the releases running on the source hosts.
     fn count_origins(&self, now: Duration, report: &Report) {
         let mut origins = Vec::with_capacity(report.origins.len());
         for ((host, service), requests) in &report.origins {
@@ -306,7 +309,7 @@ impl Service {
                     .map_ok(move |export| service.count_export(&client, &part_of, &export));
                 Ok(codec::responses(done.take_until(end)))
             }
-            _ => Err(Status::unimplemented("this port serves only xDS")),
+            _ => Err(Status::unimplemented("unknown method: this port only serves xDS")),
         }
     }
 }

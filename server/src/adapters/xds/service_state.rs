@@ -1,5 +1,4 @@
-//! State of one service on one xDS stream: what was sent, and which clusters the client may still
-//! call (pure).
+//! Per-service state for an xDS stream: what has been sent, and which clusters may still be in use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,23 +11,28 @@ use crate::adapters::xds::routing::Routing;
 use crate::adapters::xds::snapshot::ServiceSnapshot;
 use crate::adapters::xds::subscription::TypeSubscription;
 
-/// How long to keep the last endpoints when the registry says that there are none. As in the client
-/// crate, the registry may be wrong.
+/// How long to keep the last known endpoints after the registry reports none, in case the registry
+/// is wrong. The client crate does the same.
 pub(super) const OUTAGE_DELAY: Duration = Duration::from_secs(60);
 
-/// How long to wait for calls that already chose a cluster, before its last instance may leave.
-/// gRPC subscribes to the cluster until these calls are sent or, in some languages, answered.
+/// Maximum time to delay the ack for a cluster's last instance, so that requests already assigned
+/// to the cluster can finish.
+///
+/// gRPC stays subscribed to the cluster until those requests are sent or, in some languages,
+/// completed.
 pub(super) const DRAIN_TIME: Duration = Duration::from_secs(5);
 
-/// Maximum number of retained clusters of a service. A service can create and remove groups at any
+/// Maximum number of retained clusters per service, since groups can be created and removed at any
 /// rate.
 const RETAINED_MAX: usize = 2 * GROUPS_MAX;
 
-/// Memory of a retained cluster without its endpoints, in bytes.
+/// Estimated memory used by a retained cluster, excluding its endpoints.
 const RETAINED_BYTES: usize = 256;
 
-/// The routing of a snapshot, without its endpoints. A stream may keep an old route for a long
-/// time, and the endpoints of a whole snapshot can take megabytes.
+/// A snapshot's routing, without the endpoints.
+///
+/// A stream may hold on to an old route for a long time, and keeping the whole snapshot could pin
+/// megabytes.
 #[derive(Clone, Debug)]
 pub(super) struct Route {
     pub(super) routing: Arc<Routing>,
@@ -49,26 +53,26 @@ impl Route {
     }
 }
 
-/// A cluster that has no endpoints any more but that the client may still call.
+/// A cluster that has lost its endpoints, but that the client may still route to.
 #[derive(Debug)]
 pub(super) struct RetainedCluster {
-    /// The last endpoints of the cluster. `None` if the client got the cluster on another stream.
+    /// The last known endpoints, or `None` if the client received the cluster on a previous stream.
     pub(super) resource: Option<Arc<Resource>>,
     policy: ClusterPolicy,
-    /// Time until which to wait for calls that already chose the cluster.
+    /// The deadline for requests that were already assigned to the cluster.
     drains_until: Option<Duration>,
 }
 
-/// An update that leaves the service without callable endpoints, and waits for [`OUTAGE_DELAY`].
+/// An update that is held back for [`OUTAGE_DELAY`] because it would leave no usable endpoints.
 #[derive(Debug)]
 struct PendingOutage {
-    /// When the first such update came.
+    /// When the outage was first observed.
     since: Duration,
-    /// The latest snapshot. `None` if the service is not registered.
+    /// The latest snapshot, or `None` if the service isn't registered.
     snapshot: Option<Arc<ServiceSnapshot>>,
 }
 
-/// Changes that were not handled yet.
+/// Changes that the stream hasn't processed yet.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     /// Whether any snapshot was applied.
@@ -81,30 +85,31 @@ pub(super) struct Changes {
 
 #[derive(Debug, Default)]
 pub(super) struct ServiceState {
-    /// Whether the service was read at least once.
+    /// Whether the service's initial state has been loaded.
     pub(super) is_known: bool,
-    /// The latest snapshot. `None` if the service does not exist.
+    /// The most recently applied snapshot, or `None` if the service doesn't exist.
     pub(super) snapshot: Option<Arc<ServiceSnapshot>>,
     pub(super) changes: Changes,
     pending_outage: Option<PendingOutage>,
-    /// Clusters that the client may still call because of an older route.
+    /// Clusters that the client may still be using through an older route.
     pub(super) retained: BTreeMap<String, RetainedCluster>,
-    /// The newest route that may be sent: the client has its clusters.
+    /// The newest route that is safe to send, given the clusters that the client has.
     pub(super) sendable: Option<Route>,
     pub(super) last_sent: Option<Route>,
     pub(super) acked: Option<Route>,
-    /// Whether the client acknowledged any route of this stream.
+    /// Whether the client has acknowledged a route on this stream.
     pub(super) has_route: bool,
-    /// Whether the client calls this service, so that its acks count.
+    /// Whether the client is a caller of this service. Acks are only reported for callers.
     pub(super) is_called: bool,
-    /// The highest revision that was reported as acknowledged by this client.
+    /// The highest revision reported as acknowledged.
     pub(super) confirmed: u64,
 }
 
 impl ServiceState {
-    /// Updates the service. `snapshot` is `None` if the service is not registered.
+    /// Applies a new snapshot, or defers it if it would cause an outage. `None` means that the
+    /// service isn't registered.
     pub(super) fn update(&mut self, now: Duration, snapshot: Option<Arc<ServiceSnapshot>>) {
-        // Without weights there is no route to send, so the service is treated as not registered.
+        // A service without weights has no route to send, so treat it as unregistered.
         let snapshot = snapshot.filter(|snapshot| !snapshot.routing.weights.is_empty());
         self.is_known = true;
 
@@ -117,8 +122,8 @@ impl ServiceState {
             || self.forbids_usable_group(snapshot.as_deref())
             || self.changes_rules(snapshot.as_deref());
 
-        // Only the loss of the last callable endpoint is delayed, because the registry may be wrong
-        // about it. It is not delayed if the old endpoints must no longer be called.
+        // Defer an update that removes the last usable endpoint, in case the registry is wrong,
+        // unless the old endpoints are unsafe to keep using.
         if is_callable(&snapshot) || !is_callable(&self.snapshot) || must_apply_now {
             self.pending_outage = None;
             self.apply(now, snapshot);
@@ -131,8 +136,8 @@ impl ServiceState {
         }
     }
 
-    /// Whether another process registered the address of an instance since the current snapshot.
-    /// Calls would reach that process.
+    /// Returns whether an address in the current snapshot may have been taken over by another
+    /// process.
     fn has_reused_address(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
         let before = self
             .snapshot
@@ -141,8 +146,10 @@ impl ServiceState {
         snapshot.is_some_and(|snapshot| snapshot.address_reuse > before)
     }
 
-    /// Whether an operator has forbidden a group that the client may call now. The registry cannot
-    /// be wrong about that.
+    /// Returns whether `snapshot` forbids a group that the client may currently be using.
+    ///
+    /// Unlike an apparent outage, this is a deliberate decision that the registry can't be wrong
+    /// about.
     fn forbids_usable_group(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
         let both = self.snapshot.as_deref().zip(snapshot);
         both.is_some_and(|(current, next)| {
@@ -152,14 +159,15 @@ impl ServiceState {
         })
     }
 
-    /// Whether an operator has changed the rules. The group of a rule may be the only one that can
-    /// be called.
+    /// Returns whether `snapshot` changes the rules.
+    ///
+    /// Rule changes can't be deferred, because a rule may target the only usable group.
     fn changes_rules(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
         let both = self.snapshot.as_deref().zip(snapshot);
         both.is_some_and(|(current, next)| current.rules != next.rules)
     }
 
-    /// Handles timeouts. Returns whether anything changed.
+    /// Processes expired drain and outage timers. Returns whether anything changed.
     pub(super) fn expire(&mut self, now: Duration) -> bool {
         let mut has_changed = false;
         for retained in self.retained.values_mut() {
@@ -177,7 +185,7 @@ impl ServiceState {
         has_changed
     }
 
-    /// The time of the next timeout.
+    /// Returns when the next drain or outage timer expires.
     pub(super) fn next_expiry(&self) -> Option<Duration> {
         let pending_outage = self
             .pending_outage
@@ -190,8 +198,8 @@ impl ServiceState {
         pending_outage.chain(drains).min()
     }
 
-    /// This stream's part of the memory of its retained clusters. Streams that keep the same
-    /// endpoints share them.
+    /// Estimates the memory used by retained clusters. Shared endpoint lists are divided evenly
+    /// among their owners.
     pub(super) fn retained_bytes(&self) -> usize {
         let resources = self
             .retained
@@ -204,7 +212,7 @@ impl ServiceState {
             .sum()
     }
 
-    /// The policy of a cluster. A retained cluster keeps its last one.
+    /// Returns a cluster's policy. Retained clusters keep their last known policy.
     pub(super) fn policy(&self, cluster: &str) -> ClusterPolicy {
         if let Some(retained) = self.retained.get(cluster) {
             return retained.policy;
@@ -217,7 +225,7 @@ impl ServiceState {
         offered.map(|offered| offered.policy).unwrap_or_default()
     }
 
-    /// Adds a cluster that the client got on another stream.
+    /// Retains a cluster that the client received on a previous stream.
     pub(super) fn retain_unknown(&mut self, cluster: &str) {
         self.retained
             .entry(cluster.to_owned())
@@ -228,7 +236,7 @@ impl ServiceState {
             });
     }
 
-    /// Makes `snapshot` the current one, and records what must be sent because of that.
+    /// Installs `snapshot` and records the resulting changes.
     fn apply(&mut self, now: Duration, snapshot: Option<Arc<ServiceSnapshot>>) {
         let has_reused_address = self.has_reused_address(snapshot.as_deref());
         let replaced: Vec<String> = snapshot
@@ -248,9 +256,9 @@ impl ServiceState {
             .filter(|name| !self.retained.contains_key(name));
         self.changes.replaced.extend(replaced);
 
-        // Retained clusters lose their endpoints in two cases. A reused address would lead calls to
-        // another process. And a client with `ignore_resource_deletion` would call the instances of
-        // a removed service for ever, even revoked ones.
+        // Empty the retained clusters if an address was reused, since requests would reach the
+        // wrong process. Do the same if the service was removed, or clients with
+        // `ignore_resource_deletion` would keep using its instances forever, even revoked ones.
         if has_reused_address || self.snapshot.is_none() {
             for (name, retained) in &mut self.retained {
                 if let Some(resource) = &mut retained.resource {
@@ -262,10 +270,11 @@ impl ServiceState {
         self.update_route_revisions();
     }
 
-    /// Retains the callable clusters of the previous snapshot that the current one does not use.
+    /// Retains clusters that had endpoints in the previous snapshot but are unused in the current
+    /// one.
     fn retain_clusters(&mut self, now: Duration, previous: Option<&ServiceSnapshot>) {
-        // If no instance can be called, the newest route names empty clusters. They count as in use
-        // too, so that the client gets their empty endpoints and not the retained ones.
+        // During a total outage, the route references empty clusters. Treat those as in use, so
+        // that the client receives the empty endpoint lists rather than the retained ones.
         let snapshot = self.snapshot.as_ref();
         let is_in_use = |name: &String| {
             let is_callable = |snapshot: &ServiceSnapshot| {
@@ -293,7 +302,8 @@ impl ServiceState {
         }
     }
 
-    /// Gives the sent and the acknowledged route the newest revision, if their routing is current.
+    /// Advances the sent and acknowledged routes to the latest revision if their routing is
+    /// unchanged.
     fn update_route_revisions(&mut self) {
         let Some(snapshot) = &self.snapshot else {
             return;
@@ -311,8 +321,10 @@ impl ServiceState {
         }
     }
 
-    /// The route to send before the newest one, to a client that needs new clusters announced. It
-    /// routes calls as before, and so keeps the old revision. `None` if no cluster is new.
+    /// Returns an intermediate route that announces new clusters before they receive traffic.
+    ///
+    /// The announcement routes traffic exactly as before, so it keeps the old revision. Returns
+    /// `None` if there are no new clusters or the client's current route can't be determined.
     pub(super) fn announcement(
         &self,
         routes: &TypeSubscription,
@@ -325,8 +337,8 @@ impl ServiceState {
             Some(sent) if routes.was_sent(service.as_str()) => {
                 (sent.routing.announcing(&latest.routing)?, sent.revision)
             }
-            // The client may have a route from another stream. That route is inferred from the
-            // clusters that the client subscribes to. Its revision is unknown, and is given as 0.
+            // The client may have a route from a previous stream. Infer it from the client's
+            // subscriptions, and use 0 for the unknown revision.
             _ => {
                 let prefix = format!("{service}/");
                 let names = endpoints.names.range::<String, _>(&prefix..);
@@ -340,7 +352,7 @@ impl ServiceState {
         Some(Route { routing, revision })
     }
 
-    /// Whether the client has acknowledged this route, and no other one is on its way.
+    /// Returns whether the client has acknowledged `route` and no other route is in flight.
     pub(super) fn uses(&self, route: &Route) -> bool {
         [&self.last_sent, &self.acked].into_iter().all(|known| {
             known
@@ -349,7 +361,7 @@ impl ServiceState {
         })
     }
 
-    /// Allows a route to be sent. Returns whether it changed.
+    /// Marks `route` as safe to send. Returns whether the routing changed.
     pub(super) fn release_route(&mut self, route: Option<Route>) -> bool {
         let before = std::mem::replace(&mut self.sendable, route);
         match (&before, &self.sendable) {
@@ -358,8 +370,8 @@ impl ServiceState {
         }
     }
 
-    /// Drops clusters that the client can no longer call: no route in use has them, and it does not
-    /// subscribe to them. Returns whether there were any.
+    /// Drops retained clusters that the client neither routes to nor subscribes to. Returns whether
+    /// any were dropped.
     pub(super) fn drop_unused(&mut self, is_named: impl Fn(&String) -> bool) -> bool {
         let routes: Vec<&Route> = self
             .last_sent
@@ -368,7 +380,8 @@ impl ServiceState {
             .chain(&self.sendable)
             .collect();
         let is_routed = |cluster: &String| routes.iter().any(|route| route.routes_to(cluster));
-        // The client may use a route from its earlier stream, which is not known here.
+        // Until it acknowledges a route, the client may be using an unknown one from its previous
+        // stream.
         let has_older_route = |retained: &RetainedCluster| {
             !self.has_route && (self.is_called || retained.resource.is_none())
         };
@@ -382,8 +395,10 @@ impl ServiceState {
         self.retained.len() < before
     }
 
-    /// The newest revision that the client uses completely: the route, its clusters with their
-    /// endpoints, and clusters that earlier calls may still use. 0: none.
+    /// Returns the newest revision that the client has fully applied, or 0 if there is none.
+    ///
+    /// This covers the route, its clusters and their endpoints, plus any clusters that in-flight
+    /// requests may still be using.
     pub(super) fn acked_revision(
         &self,
         clusters: &TypeSubscription,
@@ -393,7 +408,7 @@ impl ServiceState {
             return 0;
         };
 
-        // The client is only as far as the oldest endpoints that it has of a cluster in its route.
+        // The client is only as up to date as the stalest endpoint list in its route.
         let mut revision = acked.revision;
         for name in acked.routing.clusters() {
             if let Some(latest) = snapshot.clusters.get(name) {
@@ -408,8 +423,8 @@ impl ServiceState {
             revision = revision.min(sent.revision);
         }
 
-        // Earlier calls may still use a cluster outside the route while the client subscribes to
-        // it. So its endpoints count too, unless it is retained and its drain time is over.
+        // In-flight requests may still use a cluster that has left the route, for as long as the
+        // client subscribes to it. Include such clusters unless their drain time has elapsed.
         let unrouted = snapshot.clusters.iter().filter(|(name, _)| {
             let retained = self.retained.get(*name);
             let is_drained = retained.is_some_and(|retained| retained.drains_until.is_none());
@@ -422,8 +437,8 @@ impl ServiceState {
             }
         }
 
-        // If the client uses the current snapshot, confirm the pending one too. Then instances that
-        // wait for their callers can leave before the delay is over.
+        // If the client is otherwise up to date, acknowledge the deferred update too, so that
+        // draining instances don't have to wait out `OUTAGE_DELAY`.
         let pending_outage = self
             .pending_outage
             .as_ref()
@@ -435,7 +450,7 @@ impl ServiceState {
     }
 }
 
-/// Whether two snapshots have the same cluster names, both in their endpoints and in their routes.
+/// Returns whether two snapshots define the same clusters and route to the same clusters.
 fn have_same_clusters(before: Option<&ServiceSnapshot>, after: Option<&ServiceSnapshot>) -> bool {
     match (before, after) {
         (Some(before), Some(after)) => {

@@ -1,4 +1,4 @@
-//! Connects one xDS stream to views and acks.
+//! Drives an xDS stream's state machine, feeding it requests and views and reporting its acks.
 
 use std::collections::{BTreeSet, HashMap};
 use std::pin::Pin;
@@ -28,27 +28,27 @@ use crate::callers::views::store::{Subscription, Views};
 use crate::net::admission::quota::Permit;
 use crate::sparse_map;
 
-/// Maximum number of changed services that are read before other tasks run.
+/// Maximum number of service updates to process before yielding.
 const CHANGES_PER_POLL: usize = 64;
 
-/// Maximum number of requests handled before other tasks run. One request can subscribe to 1,024
-/// services.
+/// Maximum number of requests to handle before yielding. Kept low because one request can subscribe
+/// to 1,024 services.
 const REQUESTS_PER_POLL: usize = 4;
 
-/// How often a stream that cannot send reads the changes of its services.
+/// How often to process service updates while a stream is blocked by backpressure.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Data shared by all streams.
 #[derive(Clone, Debug)]
 pub(super) struct SharedState {
     pub(super) started: Instant,
-    /// Until when the registry counts as new.
+    /// When the warmup period ends, if the registry was just created.
     pub(super) warmup_until: Option<Instant>,
     pub(super) views: Arc<Views>,
     pub(super) callers: Arc<ConnectedCallers>,
     pub(super) reports: Arc<Reports>,
     pub(super) snapshots: Arc<SnapshotCache>,
-    /// The services with an alarm about failed calls.
+    /// Services that have an active alarm for failing requests.
     pub(super) failing: watch::Receiver<Arc<BTreeSet<ServiceName>>>,
 }
 
@@ -60,41 +60,42 @@ pub(super) struct Session {
     stream: Stream,
     notifier: Arc<Notifier>,
     services: HashMap<ServiceName, WatchedService>,
-    /// The quota for the services and resources of the stream.
+    /// The quota held for this stream's subscriptions.
     permit: Permit,
-    /// Services with host names, to be updated after each round of lookups.
+    /// Services whose instances use hostnames. These are refreshed after each lookup round.
     with_host_names: BTreeSet<ServiceName>,
-    /// Yields a value after each round of host name lookups.
+    /// Yields after each round of hostname lookups.
     lookups: WatchStream<u64>,
-    /// The last value of [`SharedState::failing`]. It stays empty unless the client is an Envoy.
+    /// The last value seen in [`SharedState::failing`]. Always empty for clients other than Envoy.
     failing: Arc<BTreeSet<ServiceName>>,
     failing_changes: WatchStream<Arc<BTreeSet<ServiceName>>>,
-    /// Changes of the list of services. `None` unless the client wants all services.
+    /// Yields when the set of services changes. `None` unless the client subscribes to all
+    /// services.
     service_list: Option<WatchStream<u64>>,
     connection: Option<ConnectionId>,
     timer: Pin<Box<Sleep>>,
     has_ended: bool,
-    /// Why the stream must end at the next poll.
+    /// An error from a background refresh, which terminates the stream on the next poll.
     error: Option<XdsError>,
-    /// Wakes the task of the stream. That task polls the session only while the client has room for
-    /// a response.
+    /// Wakes the stream's task, which only polls the session when flow control allows another
+    /// response.
     waker: Waker,
 }
 
-/// A service of a stream.
+/// A service that the stream subscribes to.
 struct WatchedService {
     subscription: Subscription,
     tracked: Arc<Mutex<TrackedService>>,
-    /// When the snapshot of the service must be built again, even without a new view.
+    /// When to rebuild the snapshot even if the view hasn't changed.
     expires_at: Option<Duration>,
 }
 
-/// Why [`Session::handle_requests`] has stopped reading.
+/// The reason that [`Session::handle_requests`] returned.
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum Requests {
-    /// No request is waiting. The next one wakes the task.
+    /// No requests are queued. The task will be woken when one arrives.
     Exhausted,
-    /// The limit of one poll was reached, so more requests may be waiting.
+    /// The per-poll limit was reached, so more requests may be queued.
     LimitReached,
     /// The client has closed the stream.
     Closed,
@@ -103,8 +104,8 @@ enum Requests {
 impl Drop for Session {
     fn drop(&mut self) {
         if let Some(connection) = self.connection {
-            // The stream counts as broken, not as closed, because an xDS client keeps using its
-            // last routes while it reconnects.
+            // Mark the stream as broken rather than closed, because xDS clients keep using their
+            // last routes while reconnecting.
             let now = self.shared.started.elapsed();
             self.shared
                 .callers
@@ -143,8 +144,10 @@ impl Session {
         }
     }
 
-    /// The responses of the session. A separate task keeps the session up to date while the client
-    /// reads nothing. Otherwise each such stream would keep another old snapshot in memory.
+    /// Converts the session into a stream of responses.
+    ///
+    /// A background task keeps the session up to date if the client stops reading. Without it,
+    /// every stalled stream could pin a different old snapshot in memory.
     pub(super) fn responses(
         self,
     ) -> impl futures_util::Stream<Item = Result<DiscoveryResponse, Status>> {
@@ -162,7 +165,7 @@ impl Session {
         }));
 
         stream::poll_fn(move |context| {
-            // This moves the handle into the closure, so the task runs until the stream is dropped.
+            // Capture the handle so that the refresh task lives as long as the stream.
             let _keep = &refresh;
             let mut session = session.lock();
             session.waker.clone_from(context.waker());
@@ -170,7 +173,7 @@ impl Session {
         })
     }
 
-    /// Reads the changes that the task of the stream has not read.
+    /// Processes any updates that the stream's task hasn't picked up.
     fn refresh(&mut self) {
         if self.has_ended || self.error.is_some() || !self.notifier.has_more() {
             return;
@@ -184,14 +187,14 @@ impl Session {
         waker.wake();
     }
 
-    /// Frees the memory of the subscriptions.
+    /// Drops all subscriptions and frees their memory.
     fn release(&mut self) {
         self.services.clear();
         self.stream = Stream::default();
         self.shared.snapshots.evict_unused();
     }
 
-    /// Handles the waiting requests, but at most [`REQUESTS_PER_POLL`].
+    /// Handles up to [`REQUESTS_PER_POLL`] queued requests.
     fn handle_requests(&mut self, context: &mut Context<'_>) -> Result<Requests, XdsError> {
         for _ in 0..REQUESTS_PER_POLL {
             let request = match Pin::new(&mut self.requests).poll_next(context) {
@@ -220,11 +223,12 @@ impl Session {
         Ok(self.permit.resize(self.stream.subscriptions())?)
     }
 
-    /// Adds the client to the connected callers after its first request, and starts to watch the
-    /// list of services once the client wants all of them.
+    /// Registers the client as a caller after its first request.
+    ///
+    /// Also starts watching the service list once the client subscribes to all services.
     fn connect(&mut self) {
         if let (None, Some(client)) = (self.connection, self.stream.client()) {
-            // Several processes can have the same node id, so a random suffix keeps them apart.
+            // Node IDs aren't necessarily unique, so add a random suffix.
             let id = format!("{}#{:08x}", client.name, rand::random::<u32>());
 
             self.client
@@ -249,7 +253,7 @@ impl Session {
         }
     }
 
-    /// Executes the actions that the protocol returned.
+    /// Executes the actions queued by the state machine.
     fn run_actions(&mut self) {
         let Some(connection) = self.connection else {
             return;
@@ -282,22 +286,22 @@ impl Session {
                 }
                 Action::Nack(service, reason) => {
                     let client = self.stream.client().map(|client| client.name.as_str());
-                    // This is logged at debug level, because clients could otherwise fill the log.
-                    // `trimtab status` shows the rejection.
-                    debug!(%service, client, reason, "an xDS client rejected a response");
+                    // Log at debug level so that clients can't flood the log. Operators can see the
+                    // rejection in `trimtab status`.
+                    debug!(%service, client, reason, "xDS client rejected update");
                     callers.record_nack(connection, &service, reason);
                 }
             }
         }
     }
 
-    /// Reads all changes that concern this stream.
+    /// Processes pending changes to the service list, hostnames, alarms and views.
     fn read_changes(&mut self, context: &mut Context<'_>) -> Result<(), XdsError> {
         self.poll_service_list(context)?;
         self.poll_lookups(context);
         self.poll_alarms(context);
 
-        // The work is limited, because services can change faster than their snapshots are built.
+        // Bound the work per poll, because services can change faster than snapshots can be built.
         for _ in 0..CHANGES_PER_POLL {
             let Some(service) = self.notifier.pop() else {
                 break;
@@ -312,7 +316,7 @@ impl Session {
         self.count_subscriptions()
     }
 
-    /// Passes a changed list of services to the stream.
+    /// Forwards service list changes to the state machine.
     fn poll_service_list(&mut self, context: &mut Context<'_>) -> Result<(), XdsError> {
         let service_list = self.service_list.as_mut().map(Pin::new);
         if service_list.is_some_and(|list| list.poll_next(context).is_ready()) {
@@ -329,14 +333,14 @@ impl Session {
             self.stream.set_registered(served)?;
             self.count_subscriptions()?;
             self.run_actions();
-            // The poll was ready, so it has not registered the waker. The task must poll again to
-            // learn of the next change of the list.
+            // A poll that returns `Ready` doesn't register the waker, so schedule another poll to
+            // avoid missing the next change.
             context.waker().wake_by_ref();
         }
         Ok(())
     }
 
-    /// Marks the services with host names as changed after a round of lookups.
+    /// Schedules a refresh of the services that use hostnames whenever a lookup round completes.
     fn poll_lookups(&mut self, context: &mut Context<'_>) {
         while Pin::new(&mut self.lookups).poll_next(context).is_ready() {
             for service in &self.with_host_names {
@@ -347,7 +351,8 @@ impl Session {
         }
     }
 
-    /// Marks the services whose alarm has begun or ended as changed, if the client is an Envoy.
+    /// Schedules a refresh of each service whose alarm has fired or resolved. Only applies to
+    /// Envoy.
     fn poll_alarms(&mut self, context: &mut Context<'_>) {
         while self.stream.client().is_some_and(|client| client.is_envoy())
             && let Poll::Ready(Some(failing)) =
@@ -362,7 +367,7 @@ impl Session {
         }
     }
 
-    /// Passes the newest snapshot of a service to the stream.
+    /// Forwards a service's latest snapshot to the state machine.
     fn read_service(&mut self, service: ServiceName) {
         let Some(watched) = self.services.get_mut(&service) else {
             return;
@@ -389,7 +394,7 @@ impl Session {
                 self.stream.update_service(now, &service, snapshot);
                 has_names
             }
-            // The snapshot waits for host names, so the service is read again after their lookup.
+            // Hostnames are still being resolved, so retry after the next lookup round.
             CacheLookup::Pending => true,
         };
         if has_names {
@@ -399,8 +404,8 @@ impl Session {
         }
     }
 
-    /// Marks the services whose snapshots have expired as changed, which wakes the task. Returns
-    /// the time of the next expiry.
+    /// Schedules a refresh of each expired snapshot, waking the task, and returns the next
+    /// expiration time.
     fn expire_snapshots(&mut self, now: Duration) -> Option<Duration> {
         for watched in self.services.values_mut() {
             if watched.expires_at.take_if(|at| *at <= now).is_some() {
@@ -437,8 +442,8 @@ impl Session {
                 return Ok(Poll::Ready(Some(response)));
             }
 
-            // There is nothing to send now, so the timer is set to the next deadline. If that has
-            // passed already, the loop runs again.
+            // With nothing to send, arm the timer for the next deadline. Loop again if it has
+            // already passed.
             let expiry = self.expire_snapshots(now);
             let Some(due) = self.stream.due(now).into_iter().chain(expiry).min() else {
                 break;
@@ -449,7 +454,7 @@ impl Session {
             }
         }
 
-        // Requests that are already waiting cause no wake-up, so the task wakes itself.
+        // Requests that are already queued won't wake the task, so reschedule it explicitly.
         if requests == Requests::LimitReached {
             context.waker().wake_by_ref();
         }
@@ -468,7 +473,7 @@ impl Session {
             Err(error) => {
                 self.has_ended = true;
                 self.release();
-                debug!(%error, "an xDS stream was ended");
+                debug!(%error, "xDS stream failed");
                 let status = match &error {
                     XdsError::Request(code, message) => Status::new(*code, message),
                     XdsError::Metadata(..) => Status::invalid_argument(error.to_string()),

@@ -1,8 +1,9 @@
-//! Raises the share of new instances in steps (pure).
+//! Slow start for xDS clients, which ramps up traffic to new instances in steps.
 //!
-//! The client crate does this in each caller. xDS clients get the weights of each step from their
-//! replica, which counts from when it saw the change. All steps of a service are at multiples of a
-//! tenth of the duration. So many new instances need no more snapshots than one.
+//! The client crate implements slow start in the caller. For xDS clients, the replica pushes new
+//! weights at each step, timed from when it first saw the instance become ready. Steps are aligned
+//! to multiples of a tenth of the slow-start duration, so instances that ramp up together share the
+//! same snapshots.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,28 +12,28 @@ use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::name::InstanceId;
 use trimtab_registry::view::ServiceView;
 
-/// The step at which an instance has its full share. The first step is 1.
+/// The step at which an instance reaches full weight. Steps are numbered from 1.
 pub(super) const STEPS: u32 = 10;
 
-/// The new instances of one service.
+/// Tracks which of a service's instances are ramping up.
 #[derive(Debug, Default)]
 pub(super) struct SlowStart {
-    /// The newest view. Nothing in the first view is new, because its age is not known.
+    /// The latest view. Instances in the first view skip slow start, because their age is unknown.
     view: Option<ServiceView>,
-    /// When each new instance became READY.
+    /// When each new instance became ready.
     ready_since: BTreeMap<InstanceId, Duration>,
-    /// The latest of these times.
+    /// The most recent time in `ready_since`.
     last_ready: Option<Duration>,
 }
 
-/// The times of the steps. It has the length of one step, in milliseconds. 0: no steps.
+/// The length of each step in milliseconds, or 0 if slow start is disabled.
 #[derive(Clone, Copy, Debug)]
 struct Schedule(u64);
 
 // === impl SlowStart ===
 
 impl SlowStart {
-    /// Notes the instances that are new in a view. Ignores a view that is not newer.
+    /// Records the instances that became ready in `next`. Stale and duplicate views are ignored.
     pub(super) fn track(&mut self, next: &ServiceView, now: Duration) {
         if self
             .view
@@ -46,7 +47,7 @@ impl SlowStart {
         }
     }
 
-    /// The step of each instance that does not have its full share yet.
+    /// Returns the current step of each instance that is still ramping up.
     pub(super) fn steps_at(&self, view: &ServiceView, now: Duration) -> BTreeMap<InstanceId, u32> {
         let schedule = Schedule::from_view(view);
         self.ready_since
@@ -57,7 +58,7 @@ impl SlowStart {
             .collect()
     }
 
-    /// The time of the next step, if a share still rises.
+    /// Returns when the next step begins, or `None` if no instance is ramping up.
     pub(super) fn next_step(&self, view: &ServiceView, now: Duration) -> Option<Duration> {
         Schedule::from_view(view).next(self.last_ready?, now)
     }
@@ -80,7 +81,8 @@ impl SlowStart {
     }
 }
 
-/// Whether the instance could get calls in this view. A SUSPECT one that returns is not new.
+/// Returns whether the instance was already serving in `view`. Recovering from being suspect
+/// doesn't restart slow start.
 fn has_served(view: &ServiceView, instance: &Instance) -> bool {
     view.instances.get(instance.id()).is_some_and(|previous| {
         matches!(previous.status(), Status::Ready | Status::Suspect)
@@ -95,7 +97,9 @@ impl Schedule {
         Schedule(view.effective_route().policy.slow_start.as_millis() / u64::from(STEPS))
     }
 
-    /// The step of a share that rises `since` then. The first step lasts one to two lengths.
+    /// Returns the current step for an instance that became ready at `since`.
+    ///
+    /// Because steps are aligned, the first one lasts up to twice as long as the others.
     fn step(self, since: Duration, now: Duration) -> u32 {
         let Some(elapsed_steps) = now.as_millis().checked_div(self.0.into()) else {
             return STEPS;
@@ -104,7 +108,7 @@ impl Schedule {
         u32::try_from(elapsed_steps + 1).map_or(STEPS, |step| step.min(STEPS))
     }
 
-    /// The next time at which shares change, unless this one is full.
+    /// Returns the next step boundary, or `None` if the ramp that began at `since` is complete.
     fn next(self, since: Duration, now: Duration) -> Option<Duration> {
         let elapsed_steps = u64::try_from(now.as_millis()).ok()?.checked_div(self.0)?;
         (self.step(since, now) < STEPS).then(|| Duration::from_millis((elapsed_steps + 1) * self.0))
@@ -122,7 +126,7 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    /// A service whose shares rise in 100 seconds, and its state.
+    /// Returns a service with a 100-second slow start, along with its tracker.
     fn service() -> (Catalog, SlowStart) {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
         let duration = Span::from_millis("duration", 100_000).expect("valid");
@@ -136,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn only_new_instances_start_slowly() {
+    fn slow_start_only_applies_to_new_instances() {
         let (mut catalog, mut slow_start) = service();
         catalog.register("v1", "new", "127.0.0.1:5000", "z1", 100);
         let view = catalog.view();

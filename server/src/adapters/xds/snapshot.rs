@@ -1,4 +1,4 @@
-//! Weights and endpoints of a service for xDS clients (pure).
+//! Converts a service view into routing and endpoints for xDS clients.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,79 +19,84 @@ use super::slow_start::STEPS;
 use super::zone_preference;
 use crate::callers::views::fallback::{Coverage, CoveredGroup};
 
-/// Maximum number of fallback endpoints of a service. Above it, clusters have no fallbacks.
+/// Limit on the total number of fallback endpoints across a service's clusters. Fallbacks are
+/// omitted entirely if it would be exceeded.
 const FALLBACK_ENDPOINTS_MAX: usize = 100_000;
 
-/// The precision of shares when the instances of a group are in several clusters.
+/// Fixed-point scale for dividing a group's traffic among multiple clusters.
 const SHARE_PRECISION: u64 = 1_000_000;
 
-/// Maximum size of a group whose instances have localities of their own for gRPC clients. The
-/// size is limited because these clients report every locality each second, even without calls.
+/// The largest group for which gRPC clients get one locality per instance.
+///
+/// gRPC clients report on every locality each second, even idle ones, so the number must be
+/// bounded.
 const NAMED_INSTANCES_MAX: usize = 250;
 
-/// The properties of a client that its snapshots depend on.
+/// The client properties that affect a snapshot's contents.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Audience {
     pub has_certificate: bool,
     pub is_envoy: bool,
-    /// Whether an Envoy serves the names `GROUP.SERVICE`.
+    /// Whether the client is an Envoy that routes `GROUP.SERVICE` hostnames.
     pub has_group_names: bool,
     pub has_ring_hash: bool,
 }
 
-/// What a snapshot depends on, besides its view and its audience.
+/// Snapshot inputs other than the view and the audience.
 #[derive(Debug, Default)]
 pub struct Preferences<'a> {
-    /// The zone of the client, if it is preferred.
+    /// The client's zone, if zone preference is enabled.
     pub zone: Option<&'a str>,
-    /// The current slow-start step of each instance that does not get its full share yet.
+    /// The slow-start step of each instance that is still ramping up.
     pub steps: BTreeMap<InstanceId, u32>,
-    /// Whether the service has an alarm about failed calls.
+    /// Whether the service has an active alarm for failing requests.
     pub has_alarm: bool,
 }
 
-/// One service at one revision.
+/// A service's xDS routing and endpoints at one revision.
 #[derive(Debug, Eq, PartialEq)]
 pub struct ServiceSnapshot {
     pub service: ServiceName,
     /// The revision of the view from which the snapshot was built.
     pub revision: u64,
     pub routing: Arc<Routing>,
-    /// All rules of the service's route, including the rules that do not apply now.
+    /// All configured rules, including those that aren't currently in effect.
     pub rules: Rules,
-    /// The endpoints of each cluster that has instances or gets calls, by the name of the cluster.
+    /// Endpoints by cluster name, for every cluster that has instances or receives traffic.
     pub clusters: BTreeMap<String, Endpoints>,
-    /// Whether any instance can be called.
+    /// Whether any instance can receive traffic.
     pub is_callable: bool,
-    /// The groups with instances that get calls, or may get them as a fallback.
+    /// Nonempty groups that receive traffic or are eligible as a fallback.
     pub usable: Vec<GroupName>,
-    /// The groups that must get no calls: they were rolled back, or the policy forbids them as a
-    /// fallback.
+    /// Groups that must not receive traffic, because they were rolled back or the fallback policy
+    /// excludes them.
     pub forbidden: Vec<GroupName>,
-    /// As in [`ServiceView::address_reuse`].
+    /// See [`ServiceView::address_reuse`].
     pub address_reuse: u64,
 }
 
 #[derive(Debug, Eq, PartialEq)]
 pub struct Endpoints {
     pub resource: Arc<Resource>,
-    /// Whether the cluster has instances to call in its own group. Fallbacks do not count.
+    /// Whether the cluster has any usable instances, excluding fallbacks.
     pub is_callable: bool,
     pub policy: ClusterPolicy,
 }
 
-/// The instances of a group that have the same transport.
+/// The subset of a group's instances that share a transport.
 struct GroupPart<'a> {
     group: &'a CoveredGroup<'a>,
-    /// Whether these instances get calls by the weights of the route.
+    /// Whether the route's weights send traffic to these instances.
     is_weighted: bool,
-    /// The instances that can be called.
+    /// The instances that can receive traffic.
     members: Vec<Member<'a>>,
 }
 
 impl Audience {
-    /// How this audience connects to an instance. The protocol matters only to Envoy, because other
-    /// clients do not convert between the versions of HTTP.
+    /// Returns the transport that this audience uses for `instance`.
+    ///
+    /// The protocol only matters to Envoy, since other clients don't translate between HTTP
+    /// versions.
     fn transport(self, instance: &Instance) -> Transport<'_> {
         let identity = if self.has_certificate {
             instance.tls_identity()
@@ -114,11 +119,12 @@ impl Audience {
         }
     }
 
-    /// Whether each instance of a group gets a locality, so that load reports name it.
+    /// Returns whether to give each instance its own locality, which enables per-instance load
+    /// reports.
     ///
-    /// Envoy ignores localities when it balances. gRPC clients choose a locality at random, and
-    /// keep a removed one for 15 minutes, with its reconnect backoff. So they get these localities
-    /// only while releases are compared.
+    /// This is harmless for Envoy, which ignores localities when balancing. gRPC clients pick
+    /// localities at random and cache removed ones for 15 minutes, along with their reconnect
+    /// backoff, so they only get per-instance localities while traffic is split between releases.
     fn reports_instances(self, view: &ServiceView, group: &CoveredGroup<'_>) -> bool {
         let is_split = view.effective_route().weights.only().is_none();
         self.is_envoy || (is_split && group.members.len() <= NAMED_INSTANCES_MAX)
@@ -126,13 +132,11 @@ impl Audience {
 }
 
 impl ServiceSnapshot {
-    /// Builds the snapshot of a view. `find` resolves an address, because xDS clients connect only
-    /// to IP addresses.
+    /// Builds a snapshot from a view, using `find` to resolve hostnames to IP addresses.
     ///
-    /// A cluster has one TLS setting and one protocol for all its endpoints. So a group has a
-    /// cluster for each transport of its instances, and each cluster gets the share of its
-    /// capacity. This keeps calls going while a group moves to TLS. Clients without a certificate
-    /// try all instances without TLS.
+    /// TLS and protocol settings apply to a whole cluster, so each group gets one cluster per
+    /// transport, weighted by capacity. This lets a group migrate to TLS without downtime. Clients
+    /// without a certificate try every instance in plaintext.
     pub fn new(
         view: &ServiceView,
         audience: Audience,
@@ -176,14 +180,14 @@ impl ServiceSnapshot {
                     None => vec![part.members],
                 };
 
-                // The cluster for calls that name the group has no fallbacks. An Envoy gets it even
-                // if the current route does not use it, because an earlier route may still do so.
+                // By-name clusters have no fallbacks. Always build one for Envoy, since an older
+                // route may reference it even if the current one doesn't.
                 let by_name = name(RoutedBy::Name);
                 if audience.is_envoy || routing.clusters().contains(&by_name) {
                     add_cluster(by_name, &tiers);
                 }
 
-                // The cluster for calls by weight has instances of other groups as its last tiers.
+                // Weighted clusters include other groups' instances as lower-priority fallbacks.
                 if part.is_weighted {
                     let count = policy.fallbacks_max(instances);
                     tiers.extend(take_from_other_groups(&fallbacks, part.group.name, count));
@@ -210,14 +214,15 @@ impl ServiceSnapshot {
         }
     }
 
-    /// Whether a cluster gets calls.
+    /// Returns whether the route references `cluster`.
     pub fn routes_to(&self, cluster: &str) -> bool {
         self.routing.clusters().contains(cluster)
     }
 }
 
-/// Splits each group into one part for each transport of its instances. Returns each part's share
-/// of its group's calls, and the parts.
+/// Partitions each group's instances by transport.
+///
+/// Returns each transport's share of its group's traffic, along with the partitions.
 fn split_by_transport<'a>(
     view: &'a ServiceView,
     coverage: &'a Coverage<'a>,
@@ -227,7 +232,8 @@ fn split_by_transport<'a>(
 ) -> (Shares<'a>, BTreeMap<Transport<'a>, Vec<GroupPart<'a>>>) {
     let route = view.effective_route();
 
-    // Each transport of a group gets a part, even if none of its instances can be called now.
+    // Create a partition for every transport in use, even if none of its instances are currently
+    // available.
     let mut groups: BTreeMap<&GroupName, BTreeMap<Transport<'_>, Vec<Member<'_>>>> =
         BTreeMap::new();
     for instance in view.instances.iter() {
@@ -235,8 +241,8 @@ fn split_by_transport<'a>(
         transports.entry(audience.transport(instance)).or_default();
     }
 
-    // The weight of a cluster is the weight of its group times its share. If no group is split,
-    // each share is 1, so that the clusters have exactly the weights of their groups.
+    // A cluster's weight is its group's weight times its share. If no group mixes transports, use a
+    // share of 1 so that cluster weights equal group weights.
     let full_share = if groups.values().any(|transports| transports.len() > 1) {
         SHARE_PRECISION
     } else {
@@ -246,8 +252,8 @@ fn split_by_transport<'a>(
     let mut shares = Shares::new();
     let mut by_transport: BTreeMap<Transport<'_>, Vec<GroupPart<'_>>> = BTreeMap::new();
     for group in &coverage.groups {
-        // If no instance can be called, the clusters keep the weights of the route, so that the
-        // service still has a route.
+        // If no instances are available, use the configured weights so that the service still has a
+        // route.
         let weight = match coverage.level {
             Level::Nothing => route.weights.get(group.name),
             _ => group.weight,
@@ -289,7 +295,7 @@ fn split_by_transport<'a>(
     (shares, by_transport)
 }
 
-/// The zones in which each group has instances, whether or not they can be called.
+/// Returns the zones in which each group has instances, including unavailable ones.
 fn zones_by_group(view: &ServiceView) -> BTreeMap<&GroupName, BTreeSet<&str>> {
     let mut zones: BTreeMap<&GroupName, BTreeSet<&str>> = BTreeMap::new();
     for instance in view.instances.iter() {
@@ -299,7 +305,7 @@ fn zones_by_group(view: &ServiceView) -> BTreeMap<&GroupName, BTreeSet<&str>> {
     zones
 }
 
-/// An instance as a member of a cluster. `None` if its address is not resolved.
+/// Converts an instance to a cluster member, or returns `None` if its address is unresolved.
 fn member<'a>(
     group: &CoveredGroup<'a>,
     instance: &'a Instance,
@@ -323,13 +329,15 @@ fn capacity(members: &[Member<'_>]) -> u64 {
     members.iter().map(|member| u64::from(member.weight)).sum()
 }
 
-/// Endpoints that take a group's calls while the client cannot connect to any of its own, in order:
-/// groups with weight, the heaviest first, then groups that had traffic before, then other regions.
+/// Returns the tiers of endpoints to fail over to when all of a group's instances are unreachable.
 ///
-/// A client detects by itself that all instances of a release are gone, also when the registry has
-/// no quorum. Groups that never had traffic are left out: a client whose own network fails for a
-/// moment would call them. They are added at the end only while the client calls SUSPECT instances,
-/// which may all be dead.
+/// Weighted groups come first, in descending order of weight, followed by standby groups and then
+/// remote regions. These tiers let a client fail over on its own, even if the registry has lost
+/// quorum.
+///
+/// Dark and retiring groups are normally excluded, since a brief network failure on the client
+/// could send them traffic. They're added, ahead of remote regions, only while the client is
+/// relying on suspect instances that may all be dead.
 fn fallbacks<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<Member<'a>>> {
     let mut weighted: Vec<_> = parts.iter().filter(|part| part.group.weight > 0).collect();
     let instances: usize = parts.iter().map(|part| part.members.len()).sum();
@@ -357,7 +365,7 @@ fn fallbacks<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<Membe
     weighted.chain(others).collect()
 }
 
-/// The first `count` members of `tiers` that do not belong to `group`, in the same tiers.
+/// Returns the first `count` members that don't belong to `group`, preserving their tiers.
 fn take_from_other_groups<'a>(
     tiers: &[Vec<Member<'a>>],
     group: &GroupName,
@@ -430,7 +438,7 @@ mod tests {
         assert!(!snapshot.clusters["catalog/v2"].is_callable);
     }
 
-    /// The ports of a cluster's endpoints by priority.
+    /// Returns a cluster's endpoint ports, grouped by priority.
     fn ports(snapshot: &ServiceSnapshot, cluster: &str) -> Vec<Vec<u32>> {
         let resource = &snapshot.clusters[cluster].resource;
         let assignment =
@@ -459,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn release_that_is_suspect_as_a_whole_falls_back_to_dark_group_last() {
+    fn fully_suspect_release_falls_back_to_dark_group() {
         let mut catalog = Catalog::with(&[("v1", 3), ("v2", 1)]);
         catalog.suspect(&["v1-0", "v1-1", "v1-2"]);
         let snapshot = numeric(&catalog.view());
@@ -469,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn instances_have_localities_for_envoy_and_while_calls_are_split() {
+    fn per_instance_localities_require_envoy_or_split_traffic() {
         let sub_zones = |catalog: &Catalog, is_envoy| -> Vec<String> {
             let audience = Audience {
                 is_envoy,
@@ -500,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn small_group_falls_back_to_few_instances_so_that_ejection_cannot_empty_it() {
+    fn fallbacks_are_capped_for_small_groups() {
         let mut catalog = Catalog::with(&[("v1", 30), ("v2", 2), ("v3", 1)]);
         catalog.set_weights(&[("v1", 8_000), ("v2", 1_000), ("v3", 1_000)]);
         let snapshot = numeric(&catalog.view());
@@ -511,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn shift_changes_no_cluster() {
+    fn traffic_shift_preserves_cluster_policies() {
         let mut catalog = Catalog::with(&[("v1", 3), ("v2", 1)]);
         let policies = |catalog: &Catalog| {
             let clusters = numeric(&catalog.view()).clusters;
@@ -532,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn group_with_unresolved_hosts_gets_no_calls() {
+    fn group_with_unresolved_hosts_gets_no_traffic() {
         let mut catalog = Catalog::with(&[("v1", 1)]);
         catalog.register("v2", "v2-0", "web.example:80", "z1", 100);
         catalog.set_weights(&[("v1", 5_000), ("v2", 5_000)]);
@@ -541,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn group_that_moves_to_tls_has_two_clusters_with_shares_by_capacity() {
+    fn tls_migration_splits_group_into_clusters_by_capacity() {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
         catalog.set_weights(&[("v1", 9_000), ("v2", 1_000)]);
         catalog.register_with_tls("v1", "v1-tls", "127.0.0.1:5000", 200);
@@ -571,7 +579,7 @@ mod tests {
             (v2_tls, 5),
         ];
         assert_eq!(shares.collect::<Vec<_>>(), expected);
-        // Fallbacks have the TLS identity of the cluster.
+        // A cluster only falls back to instances with the same TLS identity.
         assert_eq!(ports(&snapshot, "catalog/v2"), [[4_001], [4_000]]);
         assert_eq!(ports(&snapshot, v2_tls), [[5_001], [5_000]]);
 

@@ -1,4 +1,4 @@
-//! Caches the xDS snapshot of each view for all clients.
+//! Caches xDS snapshots so that similar clients can share them.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -17,36 +17,37 @@ use crate::adapters::xds::snapshot::{Audience, Preferences, ServiceSnapshot};
 use crate::adapters::xds::user_agent::Feature;
 use crate::callers::views::encoded_view::Published;
 
-/// Stands for all zones in which a service has no instance. It is not a valid zone.
+/// Placeholder for any zone in which the service has no instances. It can't collide with a real
+/// zone name.
 const OTHER_ZONE: &str = "*";
 
-/// Snapshots that are used by a stream.
+/// Weak references to the snapshots that streams are currently using.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotCache {
-    /// By service, audience and preferred zone.
+    /// Keyed by service, audience and preferred zone.
     cache: DashMap<(ServiceName, Audience, Option<String>), CachedSnapshot>,
     services: DashMap<ServiceName, Weak<Mutex<TrackedService>>>,
-    /// Resolves host names of instances.
     pub(super) hosts: HostResolver,
 }
 
-/// What all snapshots of a service share. It lives while a stream follows the service.
+/// State shared by all of a service's snapshots, kept for as long as any stream watches the
+/// service.
 #[derive(Debug, Default)]
 pub(super) struct TrackedService {
     slow_start: SlowStart,
-    /// The zones of the instances.
+    /// The zones in which the service has instances.
     zones: BTreeSet<String>,
-    /// The revision of the view that `zones` is from.
+    /// The revision at which `zones` was computed.
     zones_revision: u64,
 }
 
-/// A snapshot and the lookups it is based on.
+/// A snapshot, plus the inputs needed to tell whether it's stale.
 #[derive(Debug, Default)]
 struct CachedSnapshot {
     snapshot: Weak<ServiceSnapshot>,
-    /// The round of lookups for the service. `None` without host names.
+    /// The lookup round that the snapshot was built in, or `None` if it uses no hostnames.
     round: Option<u64>,
-    /// When the next step of a slow start replaces the snapshot.
+    /// When the next slow-start step invalidates the snapshot.
     expires_at: Option<Duration>,
     has_alarm: bool,
 }
@@ -56,17 +57,17 @@ pub(super) enum CacheLookup {
     Ready {
         /// `None` if the service is not registered.
         snapshot: Option<Arc<ServiceSnapshot>>,
-        /// Whether the snapshot has host names, whose addresses may change.
+        /// Whether the snapshot depends on hostnames, whose addresses may change.
         has_names: bool,
-        /// When to look the snapshot up again, even without a new view.
+        /// When to repeat the lookup even if the view hasn't changed.
         expires_at: Option<Duration>,
     },
-    /// Host names are being resolved.
+    /// Some hostnames are still being resolved.
     Pending,
 }
 
 impl SnapshotCache {
-    /// The shared state of a service. A stream keeps it while it follows the service.
+    /// Returns the service's shared state, which a stream holds while watching the service.
     pub(super) fn track(&self, service: &ServiceName) -> Arc<Mutex<TrackedService>> {
         let mut cache = self.services.entry(service.clone()).or_default();
         let tracked = cache.upgrade().unwrap_or_default();
@@ -74,14 +75,16 @@ impl SnapshotCache {
         tracked
     }
 
-    /// Forgets a service that no stream follows any more.
+    /// Removes the service's entry if no stream is watching it.
     pub(super) fn untrack(&self, service: &ServiceName) {
         self.services
             .remove_if(service, |_, tracked| tracked.strong_count() == 0);
     }
 
-    /// Returns the snapshot of a view for a client. Clients of one kind and zone share it.
-    /// `has_alarm` must be false for other clients than Envoy.
+    /// Returns the client's snapshot of a view, building it if necessary.
+    ///
+    /// Clients with the same audience and zone share a snapshot. `has_alarm` must be `false` unless
+    /// the client is Envoy.
     pub(super) fn look_up(
         &self,
         now: Duration,
@@ -183,8 +186,10 @@ impl SnapshotCache {
 }
 
 impl TrackedService {
-    /// The zone that a client prefers. All zones without instances count as one. Otherwise clients
-    /// could have any number of snapshots built, because each client names its own zone.
+    /// Returns the zone to prefer for a client, or `None` if zone preference doesn't apply.
+    ///
+    /// Zones without instances all map to [`OTHER_ZONE`]. Clients report their own zone, so they
+    /// could otherwise force an unbounded number of snapshots to be built.
     fn preferred_zone<'a>(&mut self, view: &ServiceView, client_zone: &'a str) -> Option<&'a str> {
         if client_zone.is_empty() || !view.effective_route().policy.prefer_zone {
             return None;

@@ -1,20 +1,22 @@
-//! The protocol of one xDS stream as a state machine (pure).
+//! The protocol state machine for a single xDS stream. It performs no I/O.
 //!
-//! Calls fail if updates come in the wrong order: a route with a cluster that the client does not
-//! have, or a cluster removed while a route uses it. So, on each stream:
+//! Update order matters: requests fail if a route references a cluster that the client doesn't have
+//! yet, or one that has already been removed. Each stream follows these rules:
 //!
-//! 1. A client that subscribes to all clusters (Envoy) gets a route after it has accepted the
-//!    clusters in it and their endpoints. A client that subscribes by name (gRPC) learns the names
-//!    from the route, so it gets the route at once. grpc-go waits as Envoy does. It learns the
-//!    names from an announcement: its old route, with an entry that no call reaches.
-//! 2. A cluster that is gone or empty stays unchanged until the client has accepted a route without
-//!    it, or unsubscribes.
-//! 3. An update without any callable endpoint is applied after a minute (`OUTAGE_DELAY`).
-//! 4. Before its last instance may leave, a cluster waits for calls that already chose it
-//!    (`DRAIN_TIME`).
-//! 5. Each resource type has at most one unacknowledged response. Later changes are sent together,
-//!    and a rejected resource is not sent again until it changes.
-//! 6. A cluster that changes is followed by its endpoints. Envoy uses the old one until then.
+//! 1. Wildcard subscribers (Envoy) only receive a route after accepting its clusters and their
+//!    endpoints. Clients that subscribe by name (gRPC) learn cluster names from the route, so they
+//!    receive it immediately. Older grpc-go and grpc-java versions need the clusters in advance, so
+//!    they first get an *announcement*: their current route, plus an unreachable entry that lists
+//!    the new clusters.
+//! 2. A removed or empty cluster is left unchanged until the client unsubscribes or accepts a route
+//!    without it.
+//! 3. An update that leaves no usable endpoints is deferred for a minute (`OUTAGE_DELAY`).
+//! 4. The removal of a cluster's last instance isn't acknowledged while requests are still assigned
+//!    to the cluster, for up to `DRAIN_TIME`.
+//! 5. Each resource type has at most one unacknowledged response. Further changes are batched, and
+//!    a rejected resource isn't resent until it changes.
+//! 6. When a cluster changes, its endpoints are resent, because Envoy keeps using the old cluster
+//!    until they arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,21 +37,21 @@ use crate::net::admission::limits::SUBSCRIPTION_BYTES;
 
 mod pending_resources;
 
-/// How long to wait for the endpoint subscriptions of a client that comes from another stream.
+/// How long to wait for a reconnected client to resend its endpoint subscriptions.
 const RESOURCE_NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the first route of an edge waits for the clusters of all services.
+/// How long to hold back the first edge route while Envoy accepts every service's clusters.
 const CLUSTER_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Action {
     Watch(ServiceName),
     Unwatch(ServiceName),
-    /// The client calls the service, so its acks count.
+    /// Register the client as a caller of the service, so that changes wait for its acks.
     AddCaller(ServiceName),
-    /// The client uses this revision.
+    /// The client has applied this revision.
     Ack(ServiceName, u64),
-    /// The client rejected a response about the service, with this reason.
+    /// The client rejected an update to the service, for the given reason.
     Nack(ServiceName, String),
 }
 
@@ -58,21 +60,23 @@ pub struct Stream {
     client: Option<ClientInfo>,
     subscriptions: [TypeSubscription; Type::ALL.len()],
     services: BTreeMap<ServiceName, ServiceState>,
-    /// The services for the route of an edge that names no services itself.
+    /// The services to include in the edge route if the client doesn't specify any.
     registered: BTreeSet<ServiceName>,
-    /// Whether the log already says that `registered` lacks services, because it is full.
+    /// Whether the warning about `registered` reaching its limit has been logged.
     has_warned_of_limit: bool,
     actions: Vec<Action>,
-    /// Whether services were updated since the last [`Stream::advance`]. That function visits all
-    /// services, so it is put off and runs once for many updates.
+    /// Whether any service has changed since the last [`Stream::advance`]. Advancing visits every
+    /// service, so it's deferred to batch updates.
     has_updates: bool,
-    /// Until when the registry counts as new. A client that has a view gets no responses before.
+    /// The end of a new registry's warmup period. Reconnecting clients get no responses until then.
     warmup_until: Duration,
 }
 
 impl Stream {
-    /// Creates a stream. Until `warmup_until` the registry counts as new and instances may still
-    /// register. A client with a view of the previous registry keeps it until then.
+    /// Creates a stream.
+    ///
+    /// Instances may still be registering with a new registry until `warmup_until`, so clients with
+    /// resources from a previous registry keep them until then.
     pub fn new(warmup_until: Duration) -> Stream {
         Stream {
             warmup_until,
@@ -80,12 +84,16 @@ impl Stream {
         }
     }
 
-    /// The client. `None` before its first request.
+    /// Returns the client's details, or `None` before its first request.
     pub fn client(&self) -> Option<&ClientInfo> {
         self.client.as_ref()
     }
 
-    /// Handles a request. Types that are not supported get no response.
+    /// Handles a discovery request, ignoring unsupported resource types.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node metadata is invalid or the client subscribes to too many resources.
     pub fn handle_request(
         &mut self,
         now: Duration,
@@ -109,7 +117,7 @@ impl Stream {
 
         match ack {
             Some(ack) => self.handle_ack(kind, ack),
-            // The request has changed nothing, so there is no need to visit all services.
+            // Nothing changed, so skip the pass over all services.
             None if !has_new_names => return Ok(()),
             None => {}
         }
@@ -121,13 +129,15 @@ impl Stream {
         Ok(())
     }
 
-    /// Whether the client wants all services.
+    /// Returns whether the client subscribes to every registered service.
     pub fn wants_registered(&self) -> bool {
         let names_no_services = |client: &ClientInfo| client.edge.services.is_empty();
         self.client.as_ref().is_some_and(names_no_services) && self.wants_edge()
     }
 
-    /// Drops the routes to services of other namespaces. Call [`Stream::set_registered`] next.
+    /// Removes the routes to `services`, which are outside the gateway's namespace.
+    ///
+    /// Must be followed by a call to [`Stream::set_registered`].
     pub fn exclude(&mut self, services: &BTreeSet<ServiceName>) {
         if !self.registered.is_disjoint(services) {
             self.registered
@@ -138,15 +148,15 @@ impl Stream {
 
     /// Sets the registered services.
     pub fn set_registered(&mut self, services: BTreeSet<ServiceName>) -> Result<(), XdsError> {
-        // Keep services that have just ended until their clusters are no longer used.
+        // Keep recently removed services until their clusters are no longer in use.
         self.registered.retain(|service| {
             self.services
                 .get(service)
                 .is_some_and(|state| state.snapshot.is_some())
         });
 
-        // Services above the limit are left out. Otherwise one more service would end the stream,
-        // and the client would keep its last routes for ever.
+        // Skip services beyond the limit instead of failing the stream, which would leave the
+        // client stuck on its last routes indefinitely.
         let remaining = SERVICES_MAX.saturating_sub(self.registered.len());
         let new: Vec<ServiceName> = services.difference(&self.registered).cloned().collect();
         if new.len() > remaining && self.wants_edge() && !self.has_warned_of_limit {
@@ -157,7 +167,8 @@ impl Stream {
             warn!(
                 services,
                 ?client,
-                "an Envoy gets routes to 1,024 services only: name them in trimtab.services of its node metadata"
+                "too many services for one Envoy; routing to only 1,024 of them. List the \
+                 required services in trimtab.services in its node metadata"
             );
         }
 
@@ -180,9 +191,10 @@ impl Stream {
         }
     }
 
-    /// The number of subscriptions for which this stream counts in the client's quota: one for each
-    /// service and each resource name. Long names and the endpoints of retained clusters count
-    /// extra, by the memory that they take.
+    /// Returns the number of subscriptions to charge to the client's quota.
+    ///
+    /// Each service and resource name counts as one. Long names and retained endpoints cost extra,
+    /// in proportion to their memory use.
     pub fn subscriptions(&self) -> usize {
         let names: usize = self
             .subscriptions
@@ -193,7 +205,7 @@ impl Stream {
         self.services.len() + names + retained.sum::<usize>() / SUBSCRIPTION_BYTES
     }
 
-    /// Returns and clears the actions for the session.
+    /// Takes the queued actions for the session to execute.
     pub fn actions(&mut self) -> Vec<Action> {
         if self.has_updates {
             self.advance();
@@ -201,7 +213,7 @@ impl Stream {
         std::mem::take(&mut self.actions)
     }
 
-    /// When to call [`Stream::next`] without an event.
+    /// Returns the next deadline at which to call [`Stream::next`], even if nothing else happens.
     pub fn due(&self, now: Duration) -> Option<Duration> {
         if self.keeps_previous_view(now) {
             return Some(self.warmup_until);
@@ -221,7 +233,7 @@ impl Stream {
             .min()
     }
 
-    /// The next response, if there is an update.
+    /// Returns the next response to send, if any.
     pub fn next(&mut self, now: Duration) -> Option<DiscoveryResponse> {
         if self.has_updates {
             self.advance();
@@ -238,8 +250,8 @@ impl Stream {
             self.advance();
         }
 
-        // Responses wait until each watched service was read once. Otherwise the client would be
-        // told that a service does not exist, only because its view has not arrived yet.
+        // Wait until every watched service has loaded, to avoid reporting a service as missing just
+        // because its view hasn't arrived.
         if self.services.values().any(|state| !state.is_known) {
             return None;
         }
@@ -248,7 +260,7 @@ impl Stream {
             .find_map(|kind| self.respond(kind, now))
     }
 
-    /// Whether the client keeps its previous view because the registry is too new.
+    /// Returns whether to withhold updates from a reconnected client while the registry warms up.
     fn keeps_previous_view(&self, now: Duration) -> bool {
         now < self.warmup_until
             && self
@@ -272,7 +284,7 @@ impl Stream {
             || self.subscription(Type::Route).names.contains(EDGE_ROUTE)
     }
 
-    /// The services in the route of an edge.
+    /// Returns the services in the edge route.
     fn edge(&self) -> &BTreeSet<ServiceName> {
         match &self.client {
             Some(client) if !client.edge.services.is_empty() => &client.edge.services,
@@ -280,9 +292,10 @@ impl Stream {
         }
     }
 
-    /// The services that the client needs, each with whether the client calls it. A client calls a
-    /// service if it subscribes to a listener or route that leads there. Clusters and endpoints
-    /// alone cause no calls.
+    /// Returns the services that the client subscribes to, mapped to whether it's a caller of each.
+    ///
+    /// Only listener and route subscriptions make a client a caller, since clusters and endpoints
+    /// alone generate no traffic.
     fn requested_services(&self) -> BTreeMap<ServiceName, bool> {
         let mut requested: BTreeMap<ServiceName, bool> = BTreeMap::new();
         for kind in [Type::Cluster, Type::Endpoints] {
@@ -310,14 +323,15 @@ impl Stream {
         requested
     }
 
-    /// Watches the services that the client needs, and stops watching others.
+    /// Reconciles the watched services with the client's subscriptions.
     fn update_services(&mut self) -> Result<(), XdsError> {
         let requested = self.requested_services();
         if requested.len() > SERVICES_MAX {
             return Err(XdsError::TooMany {
                 what: "services",
                 max: SERVICES_MAX,
-                hint: "for Envoy, name the services in trimtab.services of its node metadata",
+                hint: "for Envoy, list the required services in trimtab.services in the node \
+                     metadata",
             });
         }
 
@@ -343,7 +357,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Keeps clusters that the client got on another stream and that are gone here.
+    /// Retains the clusters that the client received on a previous stream, in case they no longer
+    /// exist.
     fn retain_unknown(&mut self) {
         let endpoints = &self.subscriptions[Type::Endpoints as usize];
         if !endpoints.is_resumed || !self.subscription(Type::Cluster).is_wildcard {
@@ -388,15 +403,15 @@ impl Stream {
             if kind == Type::Route
                 && let Some(state) = self.services.get_mut(&service)
             {
-                // The client keeps the route that it acknowledged last. Announcements are built on
-                // `last_sent`, so without this reset they would repeat the rejected route.
+                // The client stays on its last acknowledged route. Roll back `last_sent` so that
+                // announcements aren't built on the rejected one.
                 state.last_sent = state.acked.clone();
             }
             self.actions.push(Action::Nack(service, ack.reason.clone()));
         }
     }
 
-    /// The services that use a route or listener.
+    /// Returns the services covered by the named route or listener.
     fn services_for_route(&self, name: &str) -> Vec<ServiceName> {
         match names::service(name) {
             Some(service) if self.services.contains_key(&service) => vec![service],
@@ -404,8 +419,8 @@ impl Stream {
         }
     }
 
-    /// Allows routes to be sent if the client has their clusters, drops clusters that are no longer
-    /// used, and reports acks.
+    /// Releases routes whose clusters the client has accepted, drops unused clusters and queues
+    /// acks.
     fn advance(&mut self) {
         self.has_updates = false;
         let announces = self.needs_announcement();
@@ -414,8 +429,8 @@ impl Stream {
             let changes = std::mem::take(&mut state.changes);
             endpoints.is_due |= changes.any;
             clusters.is_due |= changes.clusters || !changes.replaced.is_empty();
-            // A revision is confirmed by the ack of the endpoints. So the endpoints of a changed
-            // cluster are sent again, and their ack shows that the new cluster is in use.
+            // Revisions are confirmed through endpoint ACKs. Resend a changed cluster's endpoints,
+            // so that their ACK proves that the new cluster is in use.
             for name in &changes.replaced {
                 endpoints.resend(name);
             }
@@ -430,11 +445,13 @@ impl Stream {
             let has_clusters =
                 || latest.is_none_or(|latest| has_accepted_clusters(latest, clusters, endpoints));
             let route = match announcement {
-                // The announcement stays until the client uses it and has the new clusters.
+                // Keep announcing until the client has accepted both the announcement and the new
+                // clusters.
                 Some(announcement) if !state.uses(&announcement) || !has_clusters() => {
                     Some(announcement)
                 }
-                // A client that gets all clusters keeps its route until it has the new clusters.
+                // Wildcard subscribers stay on their current route until they accept the new
+                // clusters.
                 None if clusters.is_wildcard && !has_clusters() => state.sendable.clone(),
                 _ => latest.map(Route::from_snapshot),
             };
@@ -453,7 +470,7 @@ impl Stream {
         }
     }
 
-    /// Until when responses of this type are delayed.
+    /// Returns the time until which responses of this type are held back, if any.
     fn delayed_until(&self, kind: Type) -> Option<Duration> {
         let subscription = self.subscription(kind);
         if !subscription.is_due {
@@ -461,8 +478,8 @@ impl Stream {
         }
         let requested_at = subscription.requested_at?;
 
-        // A client from another stream may use clusters that this stream does not know. Only its
-        // endpoint subscriptions name them, so responses that depend on them wait for those.
+        // A reconnected client may be using clusters that this stream doesn't know about. Only its
+        // endpoint subscriptions reveal them, so wait for those first.
         let needs_names = match kind {
             Type::Cluster => subscription.is_wildcard,
             Type::Route => self.needs_announcement(),
@@ -473,8 +490,8 @@ impl Stream {
             return (!has_names).then(|| requested_at + RESOURCE_NAMES_TIMEOUT);
         }
 
-        // The first route of an edge waits until the route of each service may be sent. Otherwise
-        // the edge would start with a route that lacks some services.
+        // Hold back the first edge route until every service is ready, so that Envoy doesn't start
+        // with some services missing.
         let is_first_edge_route = kind == Type::Route
             && subscription.names.contains(EDGE_ROUTE)
             && !subscription.was_sent(EDGE_ROUTE);
@@ -504,8 +521,8 @@ impl Stream {
         };
 
         if kind == Type::Cluster && self.subscription(kind).is_wildcard {
-            // A client that dropped a cluster also dropped its endpoints. Envoy also waits for the
-            // endpoints of a cluster that has changed. So they must be sent again.
+            // Resend the endpoints of new and changed clusters. Clients discard endpoints when a
+            // cluster is removed, and Envoy waits for fresh ones when it changes.
             for (name, content) in &contents {
                 let last = self.subscription(kind).last_version(name);
                 if !matches!(content, Content::Known(sent, _) if Some(sent.version) == last) {
@@ -524,8 +541,8 @@ impl Stream {
     /// Records the routes that were just sent.
     fn record_sent_routes(&mut self) {
         for state in self.services.values_mut().filter(|state| state.is_called) {
-            // A route that equals the newest one is recorded with the newest revision, so that its
-            // ack confirms that revision.
+            // If the route matches the latest snapshot, record it with that snapshot's revision so
+            // that the ACK confirms the latest revision.
             state.last_sent = state.sendable.clone().map(|route| match &state.snapshot {
                 Some(latest) if latest.routing == route.routing => Route::from_snapshot(latest),
                 _ => route,
@@ -534,7 +551,8 @@ impl Stream {
     }
 }
 
-/// Whether the client has accepted each cluster in the route of `snapshot`, and its endpoints.
+/// Returns whether the client has accepted every cluster that `snapshot` routes to, including its
+/// endpoints.
 fn has_accepted_clusters(
     snapshot: &ServiceSnapshot,
     clusters: &TypeSubscription,
@@ -543,7 +561,7 @@ fn has_accepted_clusters(
     snapshot.routing.clusters().iter().all(|name| {
         let has_cluster = clusters.has_endpoints(name).is_some();
 
-        // An empty list of endpoints is enough only if the cluster has no instances to call.
+        // An acknowledged empty endpoint list only counts if the cluster is still empty.
         let is_empty = !snapshot
             .clusters
             .get(name)

@@ -1,4 +1,4 @@
-//! Subscription to one resource type on one xDS stream: names, sent versions, acks (pure).
+//! Tracks subscribed names, sent versions and ACKs for one resource type on an xDS stream.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::adapters::xds::error::XdsError;
 
 const NAMES_MAX: usize = 16_384;
 
-/// The longest name of a resource that counts as one subscription, in bytes.
+/// A resource name costs one extra subscription for each multiple of this length.
 const NAME_BYTES: usize = 256;
 
 /// The gRPC status code for a resource that does not exist.
@@ -26,25 +26,26 @@ const NOT_FOUND: i32 = 5;
 /// Maximum length of a stored rejection reason.
 const REASON_BYTES_MAX: usize = 512;
 
-/// Maximum number of words of a rejection reason that can name a resource. Envoy sends at most 4
-/// KB.
+/// Maximum number of words to scan for resource names in a rejection reason. Envoy's reasons are at
+/// most 4 KB.
 const REASON_WORDS_MAX: usize = 65_536;
 
-/// How long to wait for an ack before the next response is sent.
+/// How long to wait for an ACK before sending the next response anyway.
 const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Size at which a response to a client that subscribes by name ends; the rest comes in the next
-/// one. gRPC clients accept 4 MiB, and 20,000 instances take 1.3 MB.
+/// Soft size limit for endpoint and route responses. Remaining resources go in the next response.
+///
+/// gRPC clients accept up to 4 MiB, and 20,000 instances encode to about 1.3 MB.
 const RESPONSE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// A version of a resource that was sent.
+/// A resource version that was sent to the client.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct SentVersion {
     pub(super) version: u64,
-    /// The latest revision of the service with this version.
+    /// The latest service revision at which the resource had this version.
     pub(super) revision: u64,
-    /// Whether the cluster has instances to call in its own group. This can be `false` only for a
-    /// resource of the type `Endpoints`.
+    /// Whether the cluster has any usable instances, excluding fallbacks. Always `true` for types
+    /// other than `Endpoints`.
     pub(super) is_callable: bool,
 }
 
@@ -58,11 +59,11 @@ pub(super) enum Content {
     Unchanged,
 }
 
-/// Ack or rejection of a response.
+/// The resources that a client accepted or rejected from a response.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(super) struct AckResult {
     pub(super) accepted: Vec<String>,
-    /// Rejected resources, and the client's reason.
+    /// The rejected resources. `reason` holds the client's explanation.
     pub(super) rejected: Vec<String>,
     pub(super) reason: String,
 }
@@ -80,34 +81,33 @@ pub(super) struct TypeSubscription {
     /// Whether the client has subscribed to all resources of this type.
     pub(super) is_wildcard: bool,
     pub(super) names: BTreeSet<String>,
-    /// The services in `names`.
+    /// The services that the resources in `names` belong to.
     pub(super) services: BTreeSet<ServiceName>,
-    /// Number of subscriptions for which `names` count. A long name counts more than once.
+    /// The quota cost of `names`, in subscriptions. Long names cost more than one.
     pub(super) count: usize,
-    /// When the first request of this type came.
+    /// When the first request for this type arrived.
     pub(super) requested_at: Option<Duration>,
-    /// Whether the client comes from another stream and has resources from there.
+    /// Whether the client already has resources from a previous stream.
     pub(super) is_resumed: bool,
-    /// The version of each resource that the client has acknowledged last.
+    /// The last acknowledged version of each resource.
     pub(super) accepted: BTreeMap<String, SentVersion>,
     /// Whether there may be updates to send.
     pub(super) is_due: bool,
-    /// Last sent versions. `None` for a resource that was reported as missing.
+    /// The last version sent for each resource, or `None` if it was reported as missing.
     last_sent: BTreeMap<String, Option<SentVersion>>,
     has_responded: bool,
-    /// The first resource that had no room in the last response.
+    /// The first resource that didn't fit in the last response.
     remaining: Option<String>,
     pending: Option<Pending>,
-    /// The number of responses so far, which is also the nonce of the last response.
+    /// The number of responses sent, which doubles as the latest nonce.
     responses: u64,
 }
 
 impl TypeSubscription {
-    /// Handles a request: its names, and the ack or rejection in it. Returns whether the names
-    /// changed.
+    /// Handles a request. Returns whether the subscribed names changed, along with any ACK or NACK.
     ///
-    /// The names count even if the request acknowledges an older response: a client can subscribe
-    /// to more while a response is on its way.
+    /// The names are applied even if the nonce is stale, because a client can add subscriptions
+    /// while a response is in flight.
     pub(super) fn handle_request(
         &mut self,
         kind: Type,
@@ -123,7 +123,7 @@ impl TypeSubscription {
         let acked = self
             .pending
             .take_if(|pending| pending.nonce == request.response_nonce);
-        // A request that neither changes the names nor answers a response causes no work.
+        // Only look for updates if the request changed the names or settled the pending response.
         self.is_due |= has_new_names || acked.is_some();
 
         let rejection = request.error_detail.map(|detail| detail.message);
@@ -131,18 +131,18 @@ impl TypeSubscription {
         Ok((has_new_names, ack))
     }
 
-    /// Returns whether this is the first request, or the names changed.
+    /// Updates the subscribed names. Returns `true` if they changed or this is the first request.
     fn set_names(&mut self, kind: Type, names: Vec<String>) -> Result<bool, XdsError> {
         if names.len() > NAMES_MAX {
             return Err(XdsError::TooMany {
-                what: "resources of a type",
+                what: "resources per type",
                 max: NAMES_MAX,
-                hint: "open another one",
+                hint: "split the subscriptions across multiple streams",
             });
         }
 
-        // An empty list subscribes to all resources. But after the client has named resources, an
-        // empty list means that it unsubscribes from them.
+        // An empty list is a wildcard subscription, unless the client previously subscribed by
+        // name, in which case it unsubscribes from everything.
         let is_first = self.requested_at.is_none();
         let never_named = is_first || self.is_wildcard;
         let requests_all =
@@ -168,8 +168,8 @@ impl TypeSubscription {
             .sum();
 
         if !self.is_wildcard {
-            // A client drops a resource when it unsubscribes. The versions are forgotten here too,
-            // so that the resource is sent again if the client subscribes again.
+            // Clients discard resources when they unsubscribe. Forget those versions so that the
+            // resources are resent if the client resubscribes.
             let names = &self.names;
             self.last_sent.retain(|name, _| names.contains(name));
             self.accepted.retain(|name, _| names.contains(name));
@@ -181,15 +181,14 @@ impl TypeSubscription {
         Ok(true)
     }
 
-    /// Records which resources of `response` the client has accepted. `reason` is set if the client
-    /// has rejected the response.
+    /// Records which resources in `response` the client accepted. `reason` is `Some` for a NACK.
     fn record_ack(&mut self, kind: Type, response: Pending, reason: Option<String>) -> AckResult {
         let mut ack = AckResult::default();
         let is_rejected = reason.is_some();
         ack.reason = reason.unwrap_or_default();
 
-        // Clients accept the valid resources of a response and name the others in the reason. If
-        // the reason names no resource, all of them count as rejected.
+        // On a NACK, clients still apply the valid resources and list the invalid ones in the
+        // reason. If the reason lists none, assume that all were rejected.
         let reason_words: HashSet<&str> = words(&ack.reason).take(REASON_WORDS_MAX).collect();
         let is_named = |name: &String| {
             words(name)
@@ -206,8 +205,8 @@ impl TypeSubscription {
         ack.rejected = rejected.into_keys().collect();
         ack.reason = shortened(&ack.reason, REASON_BYTES_MAX);
 
-        // A response of such a type replaces all resources, so the client drops those that it
-        // omits. Of a rejected resource, the client keeps the earlier version.
+        // Clients delete the resources omitted from a full-state response, but keep the previous
+        // version of any that they reject.
         if kind.is_full_state() {
             let rejected = &ack.rejected;
             self.accepted
@@ -221,7 +220,7 @@ impl TypeSubscription {
         ack
     }
 
-    /// Updates the revision of an acknowledged version that is still current.
+    /// Advances an acknowledged resource to `revision` if its content hasn't changed.
     pub(super) fn confirm(&mut self, name: &str, version: u64, revision: u64) {
         if self.last_version(name) == Some(version)
             && let Some(acked) = self.accepted.get_mut(name)
@@ -231,7 +230,7 @@ impl TypeSubscription {
         }
     }
 
-    /// Forgets that a resource was sent, so that the next response has it again.
+    /// Forces a resource to be included in the next response.
     pub(super) fn resend(&mut self, name: &str) {
         self.is_due |= self.last_sent.remove(name).is_some();
         self.accepted.remove(name);
@@ -244,7 +243,7 @@ impl TypeSubscription {
         self.last_version(name).is_some()
     }
 
-    /// Whether the client acknowledged the last sent version.
+    /// Returns whether the client acknowledged the last version sent.
     pub(super) fn has_accepted(&self, name: &str) -> bool {
         let accepted = self.accepted.get(name);
         accepted.is_some_and(|accepted| Some(accepted.version) == self.last_version(name))
@@ -254,15 +253,15 @@ impl TypeSubscription {
         self.last_sent.get(name)?.as_ref().map(|sent| sent.version)
     }
 
-    /// Whether both the last sent and the last acknowledged version have endpoints. `None` if the
-    /// resource was not sent, or if no version of it was acknowledged.
+    /// Returns whether the last sent and last acknowledged versions both have endpoints, or `None`
+    /// if either version is missing.
     pub(super) fn has_endpoints(&self, name: &str) -> Option<bool> {
         let last = self.last_sent.get(name)?.as_ref()?;
         let acked = self.accepted.get(name)?;
         Some(last.is_callable && acked.is_callable)
     }
 
-    /// Whether a response may be sent now.
+    /// Returns whether a response may be sent now.
     pub(super) fn is_ready(&self, now: Duration) -> bool {
         let awaits_ack = self
             .pending
@@ -271,7 +270,7 @@ impl TypeSubscription {
         self.requested_at.is_some() && self.is_due && !awaits_ack
     }
 
-    /// When the next response is sent without an ack of the last one.
+    /// Returns when to stop waiting for an ACK, if an update is blocked on one.
     pub(super) fn ack_deadline(&self) -> Option<Duration> {
         if !self.is_due {
             return None;
@@ -279,11 +278,11 @@ impl TypeSubscription {
         Some(self.pending.as_ref()?.since + ACK_TIMEOUT)
     }
 
-    /// Whether `contents` differ from what was sent to the client.
+    /// Returns whether `contents` differs from what was last sent.
     fn has_updates(&self, kind: Type, contents: &BTreeMap<String, Content>) -> bool {
         let has_changed = contents.iter().any(|(name, content)| match content {
             Content::Known(sent, _) => self.last_version(name) != Some(sent.version),
-            // A missing resource can only be reported for types that are sent as a whole.
+            // Only full-state types can report a resource as missing.
             Content::Unknown => kind.is_full_state() && self.last_sent.get(name) != Some(&None),
             Content::Unchanged => false,
         });
@@ -291,13 +290,13 @@ impl TypeSubscription {
             return true;
         }
 
-        // A type that is sent as a whole also needs a first response if it has no resources, and a
-        // response when a resource is removed.
+        // Full-state types also need a response when a resource is removed, and an initial response
+        // even if it's empty.
         let is_gone = |name: &String| !contents.contains_key(name);
         kind.is_full_state() && (!self.has_responded || self.last_sent.keys().any(is_gone))
     }
 
-    /// Builds a response with all updates, if there are any.
+    /// Builds the next response, or returns `None` if nothing has changed.
     pub(super) fn respond(
         &mut self,
         kind: Type,
@@ -309,7 +308,7 @@ impl TypeSubscription {
             return None;
         }
 
-        // If a type is sent as a whole, each response has all its resources, changed or not.
+        // Full-state responses include every resource, whether or not it changed.
         let is_full_state = kind.is_full_state();
         let mut response = DiscoveryResponse {
             type_url: kind.url().to_owned(),
@@ -323,8 +322,8 @@ impl TypeSubscription {
         };
         let mut bytes = 0;
 
-        // The response starts where the last one ended. Otherwise a large service that changes all
-        // the time would be sent again and again, and later ones never.
+        // Resume where the last response left off, so that a large, frequently changing service
+        // can't starve the others.
         let remaining = match self.remaining.take() {
             Some(name) => contents.split_off(&name),
             None => BTreeMap::new(),
@@ -375,13 +374,13 @@ fn unknown(name: &str) -> ResourceError {
         }),
         error_detail: Some(Status {
             code: NOT_FOUND,
-            message: format!("no service of this registry is called {name}"),
+            message: format!("service {name} not found in the registry"),
         }),
     }
 }
 
-/// The version of a response: a checksum of the names and versions of the resources. So equal
-/// contents have the same version on all replicas.
+/// Computes a response version by hashing resource names and versions, so that identical content
+/// has the same version on every replica.
 fn version(last_sent: &BTreeMap<String, Option<SentVersion>>) -> String {
     let mut bytes = Vec::new();
     for (name, sent) in last_sent {
@@ -393,11 +392,12 @@ fn version(last_sent: &BTreeMap<String, Option<SentVersion>>) -> String {
     format!("{:016x}", checksum(&bytes))
 }
 
-/// The parts of a text that can name a cluster or service. A name with other characters counts as
-/// its first part.
+/// Splits text into words that could be cluster or service names.
+///
+/// Names that contain other characters, such as `:`, are matched by their first word.
 fn words(text: &str) -> impl Iterator<Item = &str> {
     let is_part = |character: char| character.is_ascii_alphanumeric() || "-_/.".contains(character);
-    // A dot can be part of a name or end a sentence.
+    // Dots are valid within a name, but a trailing dot is punctuation.
     text.split(move |character| !is_part(character))
         .map(|word| word.trim_matches('.'))
         .filter(|word| !word.is_empty())
@@ -410,7 +410,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resources_above_the_size_of_a_response_come_in_the_next_one() {
+    fn oversized_update_is_split_across_responses() {
         let names = || ["a/v1", "b/v1", "c/v1"].map(str::to_owned);
         let contents = || {
             let contents = names().into_iter().zip(1..).map(|(name, version)| {
@@ -437,21 +437,21 @@ mod tests {
             };
             let (_, ack) = subscription
                 .handle_request(kind, Duration::ZERO, request)
-                .expect("few names");
+                .expect("names should be within the limit");
             let accepted = ack.unwrap_or_default().accepted;
             let is_ready = subscription.is_ready(Duration::ZERO);
             let response = subscription.respond(kind, Duration::ZERO, contents());
             (accepted, response.filter(|_| is_ready))
         };
         let (_, first) = send(String::new());
-        let (accepted, second) = send(first.expect("an answer").nonce);
+        let (accepted, second) = send(first.expect("a response").nonce);
         assert_eq!(accepted, names()[..2]);
         let (accepted, third) = send(second.expect("the rest").nonce);
         assert_eq!(accepted, names()[2..]);
         assert_eq!(third, None);
     }
 
-    /// The resources that a client refuses with this reason, out of `sent`.
+    /// Returns the resources in `sent` that a NACK with this reason rejects.
     fn rejected(reason: &str, sent: impl Iterator<Item = String>) -> Vec<String> {
         let sent = sent.map(|name| {
             let version = SentVersion {
@@ -488,7 +488,7 @@ mod tests {
         );
     }
 
-    /// A search for each name would take minutes.
+    /// Scanning the reason separately for each name would take minutes.
     #[test]
     fn long_reason_is_read_once_for_all_names() {
         let reason = format!("catalog:7 {}", "a".repeat(4_000_000));
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn request_without_news_has_no_effect() {
+    fn unchanged_request_has_no_effect() {
         let mut subscription = TypeSubscription::default();
         let mut send = |names: &[&str]| {
             let request = DiscoveryRequest {
@@ -506,7 +506,7 @@ mod tests {
                 ..DiscoveryRequest::default()
             };
             let result = subscription.handle_request(Type::Route, Duration::ZERO, request);
-            let (has_new_names, _) = result.expect("few names");
+            let (has_new_names, _) = result.expect("names should be within the limit");
             (has_new_names, std::mem::take(&mut subscription.is_due))
         };
         assert_eq!(send(&[]), (true, true));

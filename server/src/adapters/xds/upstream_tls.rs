@@ -1,4 +1,4 @@
-//! TLS settings for connections from xDS clients to instances (pure).
+//! TLS settings for connections from xDS clients to instances.
 
 use prost::Message;
 use trimtab_proto::xds::v1::config_source::ConfigSourceSpecifier;
@@ -12,27 +12,29 @@ use trimtab_proto::xds::v1::{
 const TLS_CONTEXT: &str =
     "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext";
 
-/// The certificate provider in the bootstrap of gRPC clients. They reject clusters with an unknown
-/// one.
+/// The certificate provider name. It must match the gRPC bootstrap config, or clients reject the
+/// cluster.
 const PROVIDER: &str = "trimtab";
 
-/// Secrets of Envoy. Each has a file with its name, and `.json`.
+/// Envoy SDS secret names. Each secret is loaded from `NAME.json`.
 const CERTIFICATE_SECRET: &str = "trimtab-certificate";
 const CA_SECRET: &str = "trimtab-ca";
 
-/// Where a client finds its certificate and its CAs.
+/// Where a client loads its certificate and CA bundle from.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum CertificateSource {
-    /// The client finds them in `certificate_providers` of its gRPC bootstrap.
+    /// The `certificate_providers` section of the gRPC bootstrap config.
     Provider,
-    /// An Envoy finds them as secrets in this directory on its machine.
+    /// SDS files in this directory on the Envoy host.
     Secrets(String),
 }
 
-/// Lets clients connect only to servers that prove `identity`: a URI, or `dns:` and DNS names.
+/// Builds a TLS transport socket that requires the server to authenticate as `identity`.
+///
+/// `identity` is either a URI, or `dns:` followed by comma-separated DNS names.
 pub(super) fn transport_socket(identity: &str, source: &CertificateSource) -> TransportSocket {
-    // The other names of the certificate are not compared, because these clients accept any name in
-    // a list.
+    // Only match the first DNS name. xDS clients accept a certificate that matches any listed name,
+    // so listing more would weaken the check.
     let (san_type, name) = match identity.strip_prefix("dns:") {
         Some(names) => (SanType::Dns, names.split(',').next().unwrap_or(names)),
         None => (SanType::Uri, identity),
@@ -96,7 +98,7 @@ fn with_secrets(directory: &str, san_type: SanType, matcher: StringMatcher) -> C
     };
 
     CommonTlsContext {
-        // By default, Envoy connects with TLS 1.2.
+        // Envoy limits upstream connections to TLS 1.2 by default.
         tls_params: Some(TlsParameters {
             tls_maximum_protocol_version: TlsProtocol::TlSv13.into(),
         }),

@@ -1,28 +1,29 @@
-//! What an xDS client can do, by the name and version of its program (pure).
+//! Detects an xDS client's capabilities from its user agent.
 //!
-//! An xDS client rejects a cluster with a balancer that it does not know. So a program has a
-//! feature only from a version that is known to have it. The versions of gRPC are those of its
-//! table of xDS features and of its release notes.
+//! Clients reject clusters that use an unknown load balancer, so features are only enabled for
+//! versions known to support them. The gRPC versions come from gRPC's xDS feature table and release
+//! notes.
 
 use trimtab_proto::v1::CallerProfile;
 
-/// The largest part of a group that an xDS client ejects, in percent. With more, a client could
-/// eject all of a small group.
+/// Maximum percentage of a group that an xDS client may eject. A higher limit could empty a small
+/// group.
 pub const EJECTED_PERCENT_MAX: u32 = 50;
 
-/// The program of a caller.
+/// An xDS client's implementation and version.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct UserAgent {
     pub family: Family,
-    /// Major and minor version. 0.0 if it is not known.
+    /// The major and minor version, or 0.0 if unknown.
     version: (u32, u32),
 }
 
-/// The programs that share an implementation.
+/// An xDS client implementation.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Family {
     Envoy,
-    /// gRPC for C++, Python, Ruby and PHP. The core has versions of its own: 29 is in gRPC 1.51.
+    /// gRPC for C++, Python, Ruby and PHP. The C core is versioned separately: gRPC 1.51 ships core
+    /// version 29.
     GrpcCore,
     GrpcGo,
     GrpcJava,
@@ -32,18 +33,18 @@ pub enum Family {
     Other,
 }
 
-/// A part of xDS that only some clients have.
+/// An xDS feature that not all clients support.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Feature {
     LeastRequest,
     RingHash,
-    /// grpc-java has it, but must not get it. A call that picks an endpoint during its removal then
-    /// throws a `NullPointerException`, and never ends.
+    /// Never enabled for grpc-java. Its implementation throws a `NullPointerException` if a request
+    /// picks an endpoint that is being removed, and the request hangs forever.
     OutlierDetection,
 }
 
 impl UserAgent {
-    /// Reads the kind of a caller, such as `envoy 1.40.0`.
+    /// Parses a user agent string, such as `envoy 1.40.0`.
     pub fn from_kind(kind: &str) -> UserAgent {
         let (family, version) = match kind {
             _ if kind.starts_with("envoy") => (Family::Envoy, kind.strip_prefix("envoy ")),
@@ -71,14 +72,15 @@ impl UserAgent {
         self.family == Family::Envoy
     }
 
-    /// Whether a route must name a cluster before another route sends calls to it. grpc-go before
-    /// 1.86 uses a route before its balancer knows the clusters, and fails these calls. So does
-    /// grpc-java 1.68, but not 1.86.
+    /// Returns whether new clusters must be announced to this client before they receive traffic.
+    ///
+    /// grpc-go before 1.86 applies a route before its balancer knows about the clusters, which
+    /// fails requests. grpc-java has the same problem in 1.68, but not in 1.86.
     pub fn needs_announcement(self) -> bool {
         matches!(self.family, Family::GrpcGo | Family::GrpcJava) && self.version < (1, 86)
     }
 
-    /// What the core must know about such a caller.
+    /// Describes this client's capabilities in protocol-independent terms.
     pub fn profile(self) -> CallerProfile {
         let can_eject = self.supports(Feature::OutlierDetection);
         CallerProfile {
@@ -114,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn features_depend_on_program_and_version() {
+    fn features_depend_on_implementation_and_version() {
         let all = [RingHash, OutlierDetection, LeastRequest];
         for (kind, count) in [
             ("envoy 1.40.0", 3),

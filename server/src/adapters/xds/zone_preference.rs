@@ -1,8 +1,8 @@
-//! Weights that keep a client's calls in its zone, as far as the zone has capacity (pure).
+//! Computes endpoint weights that keep traffic in the client's zone, as far as capacity allows.
 //!
-//! The rule is that of the client crate, [`ZoneSplit`].
-//!
-//! Envoy's own zone aware routing needs a cluster of its peers, and gRPC clients have none.
+//! This uses the same algorithm as the client crate, [`ZoneSplit`]. Envoy's built-in zone-aware
+//! routing isn't an option, because it requires a cluster of the client's peers, which gRPC clients
+//! don't have.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,9 +11,10 @@ use trimtab_client_core::balance::zone_split::ZoneSplit;
 
 use super::resources::Member;
 
-/// Divides the members of a group for a client in `client_zone`. The first tier gets the calls. The
-/// second one gets them while the client can use none of the first. `zones` has the zones of all
-/// instances of the group.
+/// Splits a group's members into two priority tiers for a client in `client_zone`.
+///
+/// The second tier only receives traffic while the entire first tier is unavailable. `zones` lists
+/// every zone in which the group has instances.
 pub(super) fn tiers<'a>(
     members: Vec<Member<'a>>,
     client_zone: &str,
@@ -32,7 +33,7 @@ pub(super) fn tiers<'a>(
         .map(|member| split.spillover_weight(member.zone, member.weight))
         .sum();
 
-    // The share of the calls for each unit of a zone's capacity.
+    // A zone's share of traffic per unit of capacity.
     let factor = |zone: &str| {
         if zone == client_zone {
             split.local / capacities.get(client_zone).copied().unwrap_or(1) as f64
@@ -59,7 +60,8 @@ pub(super) fn tiers<'a>(
 mod tests {
     use super::*;
 
-    /// The share of each zone with calls, in percent. Each zone has one instance.
+    /// Returns each zone's percentage of traffic, given one instance per zone. Idle zones are
+    /// omitted.
     fn shares(client_zone: &str, capacities: &[(&'static str, u32)]) -> Vec<(&'static str, u32)> {
         let members = capacities.iter().map(|&(zone, capacity)| Member {
             address: ([127, 0, 0, 1], 80).into(),
@@ -80,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn zone_keeps_the_calls_that_it_has_capacity_for() {
+    fn traffic_stays_in_zone_up_to_capacity() {
         assert_eq!(shares("a", &[("a", 100), ("b", 100)]), [("a", 100)]);
         assert_eq!(shares("a", &[("a", 300), ("b", 100)]), [("a", 100)]);
         let small = [("a", 100), ("b", 300)];

@@ -1,4 +1,4 @@
-//! `trimtab.v1.Cluster`: status and membership of the replicas.
+//! `trimtab.v1.Cluster`: cluster status, membership, revocations and snapshots.
 
 use tonic::{Request, Response, Status};
 use trimtab_proto::v1::cluster_server::Cluster;
@@ -177,11 +177,11 @@ impl Cluster for ClusterService {
     }
 }
 
-/// The client of a membership change, which another replica may have forwarded.
+/// Identifies who requested a membership change, even if another replica forwarded it.
 fn requester<T>(request: &Request<T>) -> Result<Requester, Status> {
     let client = ClientConnection::from_extensions(request.extensions())?;
     let forwarded_for = request.metadata().get_bin(FORWARDED_FOR);
-    // Only another replica may name a client.
+    // Only trust a forwarded identity if it comes from another replica.
     let identity = match forwarded_for {
         Some(value) if client.is_replica() => {
             let value = value.to_bytes().unwrap_or_default();

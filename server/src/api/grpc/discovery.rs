@@ -1,6 +1,7 @@
-//! `trimtab.v1.Discovery`: lookups, watches and the list of services.
+//! `trimtab.v1.Discovery`: resolving, watching and listing services.
 //!
-//! The generated service is not used: it would copy each view into a buffer for each reader.
+//! This service is handwritten because tonic's generated server would copy each view for every
+//! reader.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -33,15 +34,15 @@ use crate::errors::from_invalid;
 use crate::net::admission::limits::READ_REQUEST_BYTES_MAX;
 use crate::net::admission::quota::{Permit, Resource};
 
-/// Maximum time for a replica to get all confirmed changes before a watch stream begins. Callers
-/// wait 2 seconds for the stream.
+/// How long a new watch stream waits for this replica to catch up. Must be well under the 2 seconds
+/// that callers wait for the stream to open.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The number of the field `possibly_stale` in the message `ResolveResponse`.
+/// The field number of `ResolveResponse.possibly_stale`.
 const STALE_FIELD_NUMBER: u8 = 3;
 
-/// The field `possibly_stale = true` as Protobuf encodes it: a tag, then the value. The tag has the
-/// number of the field above three bits for the wire type, which is 0 for a `bool`.
+/// The Protobuf encoding of `possibly_stale = true`: the tag (field number and varint wire type 0),
+/// followed by the value.
 const STALE_FIELD: [u8; 2] = [STALE_FIELD_NUMBER << 3, 1];
 
 #[derive(Clone, Debug)]
@@ -72,7 +73,7 @@ impl DiscoveryService {
             _ => None,
         };
 
-        // The view may have changed while the request waited for the permit, so it is read again.
+        // Reread the view, which may have changed while waiting for the permit.
         let latest = permit
             .is_some()
             .then(|| self.components.callers.views.latest(&service));
@@ -112,7 +113,7 @@ impl DiscoveryService {
         Ok(response(session))
     }
 
-    /// Waits briefly until this replica has all confirmed changes. Returns whether it has them.
+    /// Waits briefly for this replica to apply all committed changes, and returns whether it did.
     async fn try_catch_up(&self) -> bool {
         if self.components.cluster.possibly_stale() {
             return false;
@@ -158,7 +159,7 @@ impl DiscoveryService {
             }
             Some("ListServices") => self.list_services(body).await,
             _ => Err(Status::unimplemented(format!(
-                "there is no {}",
+                "unknown method {}",
                 head.uri.path()
             ))),
         };

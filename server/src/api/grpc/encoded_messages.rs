@@ -1,4 +1,4 @@
-//! gRPC calls whose responses are encoded already: they are sent without a copy.
+//! Helpers for gRPC methods that send pre-encoded responses without copying them.
 
 use bytes::Bytes;
 use futures_util::stream;
@@ -20,7 +20,7 @@ static FLAT: Shape = Shape {
     nested: &[],
 };
 
-/// Field 5 has the load reports.
+/// The shape of `WatchRequest`. Field 5 is `load_reports`.
 static WATCH_REQUEST: Shape = Shape {
     field_bytes: 32,
     nested: &[(
@@ -32,7 +32,7 @@ static WATCH_REQUEST: Shape = Shape {
     )],
 };
 
-/// Field 12 has the methods.
+/// The shape of `GroupLoad`. Field 12 is `methods`.
 static GROUP_LOAD: Shape = Shape {
     field_bytes: 48,
     nested: &[(
@@ -44,13 +44,13 @@ static GROUP_LOAD: Shape = Shape {
     )],
 };
 
-/// The messages of a watch stream. Each has at most `bytes_max`.
+/// Decodes a watch stream's requests, limiting each to `bytes_max`.
 pub(super) fn watch_requests(body: Body, bytes_max: usize) -> Streaming<WatchRequest> {
     let decoder = CheckedDecoder::new(&WATCH_REQUEST);
     Streaming::new_request(decoder, body, None, Some(bytes_max))
 }
 
-/// The message of a unary call.
+/// Decodes a unary request of at most `bytes_max`.
 pub(super) async fn read_request<T: Message + Default + 'static>(
     body: Body,
     bytes_max: usize,
@@ -58,16 +58,16 @@ pub(super) async fn read_request<T: Message + Default + 'static>(
     let mut messages =
         Streaming::new_request(CheckedDecoder::new(&FLAT), body, None, Some(bytes_max));
     let message = messages.message().await?;
-    message.ok_or_else(|| Status::internal("the request has no message"))
+    message.ok_or_else(|| Status::internal("missing request message"))
 }
 
-/// A response with one message, in its gRPC frame.
+/// Builds a successful unary response from an already framed message.
 pub(super) fn unary_response(frame: Bytes) -> Response<Body> {
     let frames = [Frame::data(frame), Frame::trailers(trailers(Ok(())))];
     response(StreamBody::new(stream::iter(frames.map(Ok))))
 }
 
-/// A response with this body, which ends with [`trailers`].
+/// Builds a gRPC response. `body` must end with [`trailers`].
 pub(crate) fn response<B>(body: B) -> Response<Body>
 where
     B: http_body::Body<Data = Bytes, Error = Status> + Send + 'static,
@@ -78,14 +78,14 @@ where
     response
 }
 
-/// The status of a call.
+/// Encodes an RPC's status as trailers.
 pub(crate) fn trailers(result: Result<(), Status>) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(2);
     match result {
         Ok(()) => {
             trailers.insert(Status::GRPC_STATUS, OK);
         }
-        // A message that is not valid in a header is left out.
+        // Send only the code if the message isn't a valid header value.
         Err(status) => {
             if status.add_header(&mut trailers).is_err() {
                 trailers.insert(Status::GRPC_STATUS, HeaderValue::from(status.code() as i32));

@@ -1,7 +1,7 @@
-//! The standard service `grpc.health.v1.Health`, for load balancers and orchestrators.
+//! The standard `grpc.health.v1.Health` service, for load balancers and orchestrators.
 //!
-//! A replica without a quorum is healthy, because it still serves reads. Otherwise an orchestrator
-//! would remove or restart all replicas at once.
+//! A replica stays live and ready without a quorum, because it can still serve reads. Failing those
+//! checks would make an orchestrator remove or restart every replica at once.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::api::Components;
 
-/// Maximum size of a request, in bytes. `Watch` keeps its request until the stream ends.
+/// Request size limit. It's small because `Watch` holds its request for the life of the stream.
 const REQUEST_BYTES_MAX: usize = 1 << 10;
 
-/// How often `Watch` looks for a change.
+/// How often `Watch` polls for status changes.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ impl HealthService {
         HealthServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
-    /// The result of the check with this name. The protocol calls the name a service.
+    /// Evaluates the named check, which the protocol calls a "service".
     fn status(&self, check: &str) -> ServingStatus {
         let ready = match self {
             Self::Member(components) if components.cluster.require_ready().is_ok() => {
@@ -58,8 +58,8 @@ impl HealthService {
         }
     }
 
-    /// Waits until the status differs from `sent`. `None`: the replica stops, and must not wait for
-    /// the stream.
+    /// Waits for the status to differ from `sent`. Returns `None` on shutdown, so that the stream
+    /// doesn't hold up the replica.
     async fn next_status(&self, check: &str, sent: Option<ServingStatus>) -> Option<ServingStatus> {
         loop {
             let status = self.status(check);
@@ -94,7 +94,7 @@ impl Health for HealthService {
     ) -> Result<Response<HealthCheckResponse>, Status> {
         match self.status(&request.get_ref().service) {
             ServingStatus::ServiceUnknown => Err(Status::not_found(
-                "there is no such health check; use \"readiness\", \"liveness\" or \"quorum\"",
+                "unknown health check; expected \"readiness\", \"liveness\" or \"quorum\"",
             )),
             status => Ok(Response::new(response(status))),
         }

@@ -1,4 +1,7 @@
-//! One keepalive stream of an instance's process.
+//! The server side of a keepalive stream.
+//!
+//! Renewals are batched and forwarded to the leader, and each request gets one response, in order.
+//! The stream also pushes unsolicited notices about retirements, drains and route changes.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::mem;
@@ -25,32 +28,32 @@ use crate::raft::serving::Serving;
 
 const LEASES_PER_RENEWAL_MAX: usize = 10_000;
 
-/// Maximum number of waiting requests whose leases are renewed in one message to the leader.
+/// Maximum requests batched into one renewal to the leader.
 const BATCH_REQUESTS_MAX: usize = 1_024;
 
-/// An open keepalive stream. When it is dropped because the connection broke, its leases are
-/// reported to the leader.
+/// An open keepalive stream. If the connection breaks, dropping the session reports its leases to
+/// the leader.
 pub(super) struct Session {
     components: Components,
     client: Arc<ClientConnection>,
-    /// The quota for the leases of the stream.
+    /// Charges the stream's leases to the client's quota.
     permit: Permit,
     requests: Streaming<KeepaliveRequest>,
-    /// Answers that wait to be sent, one for each request.
+    /// Queued responses, one per request.
     responses: VecDeque<Result<KeepaliveResponse, Status>>,
     id: StreamId,
     leases: LeaseCache,
-    /// The number of `leases` that the leader has confirmed. They come first in `leases`.
+    /// How many entries at the front of `leases` the leader has confirmed.
     confirmed: usize,
-    /// The leases whose notice to retire was sent already.
+    /// Leases that have already been told to retire.
     sent_retirements: HashSet<LeaseKey>,
     notices: watch::Receiver<u64>,
-    /// The route revision that was sent last, by service; 0 for none.
+    /// The last route revision sent for each service, or 0 if none.
     sent_routes: BTreeMap<ServiceName, u64>,
-    /// Whether some routes may have changed.
+    /// Whether any route may have changed since the last response.
     has_new_routes: bool,
     routes: watch::Receiver<u64>,
-    /// The drained leases that were sent last. `None` before the first answer.
+    /// The last set of drained leases sent, if any.
     sent_drained: Option<HashSet<LeaseKey>>,
     /// Whether the drained leases may have changed.
     has_new_drains: bool,
@@ -65,11 +68,10 @@ impl Drop for Session {
         let leases = self.leases.keys().cloned().collect();
         let is_stopping = self.components.cluster.stop.is_cancelled();
 
-        // A broken stream counts only with a valid certificate. Otherwise the owner of an expired
-        // one could make all instances of its service SUSPECT.
+        // Ignore broken streams from clients with expired certificates, which could otherwise make
+        // all of their service's instances SUSPECT.
         let is_broken = !self.is_finished && !is_stopping && !self.client.is_expired();
-        // Only confirmed leases are reported. Otherwise a client could fill the queue to the leader
-        // with invented ones.
+        // Only report confirmed leases, so that a client can't flood the leader with fake ones.
         let broken = if is_broken { self.confirmed } else { 0 };
 
         self.components
@@ -108,7 +110,7 @@ impl Session {
         }
     }
 
-    /// The next answer; `None` after the end of the stream.
+    /// Returns the next response, or `None` once the stream has ended.
     pub(super) async fn next(&mut self) -> Option<Result<KeepaliveResponse, Status>> {
         let stop = self.components.cluster.stop.clone();
         let leaving = self.client.shutdown.clone();
@@ -126,15 +128,15 @@ impl Session {
                 tokio::select! {
                     () = stop.cancelled() => {}
                     () = leaving.cancelled() => {}
-                    // An unhealthy replica sends the client away only once the stream has leases.
-                    // The first keepalives are tried, as the instance may reach no other replica.
+                    // Even an unhealthy replica attempts the first renewal before turning the
+                    // client away, because it may be the only replica that the instance can reach.
                     _ = self.health.wait_for(|health| health.serving != Serving::Yes), if has_leases => {}
                 }
             };
             tokio::select! {
                 () = must_disconnect => {
                     self.is_finished = true;
-                    // The last answer also has routes that changed just now.
+                    // Include any last-minute route changes in the final response.
                     self.has_new_routes = true;
                     return Some(Ok(KeepaliveResponse { going_away: true, ..self.notice() }));
                 }
@@ -143,8 +145,8 @@ impl Session {
                     let requests = self.collect_batch(request);
                     self.renew(requests).await;
                 }
-                // Only streams with leases wait for notices. Otherwise a client could open
-                // thousands of empty streams, and each change would wake them all.
+                // Streams without leases ignore notices, so that a client can't open thousands of
+                // empty streams that wake on every change.
                 Ok(()) = self.notices.changed(), if has_leases => {
                     if let Some(notice) = self.lease_notice() {
                         return Some(Ok(notice));
@@ -161,8 +163,8 @@ impl Session {
         }
     }
 
-    /// A notice about leases that must retire, must be renewed now, or are drained. `None` if there
-    /// is nothing new.
+    /// Builds a notice for leases that are retiring, drained or need immediate renewal. Returns
+    /// `None` if there's nothing new.
     fn lease_notice(&mut self) -> Option<KeepaliveResponse> {
         let retire = self.newly_retiring();
         let reused = self
@@ -185,8 +187,9 @@ impl Session {
         })
     }
 
-    /// Returns `first` and the requests that have arrived after it, to renew all their leases
-    /// together. A client may send one request for each of thousands of leases, and each message to
+    /// Batches `first` with any requests already buffered behind it.
+    ///
+    /// A client may send a separate request for each of thousands of leases, and each round trip to
     /// the leader takes about 20 ms.
     fn collect_batch(&mut self, first: KeepaliveRequest) -> Vec<KeepaliveRequest> {
         let mut leases = first.leases.len();
@@ -201,12 +204,12 @@ impl Session {
         requests
     }
 
-    /// Renews the leases of `requests` and adds the answers. After an invalid request the stream
-    /// ends.
+    /// Renews the leases in `requests` and queues the responses. An invalid request ends the
+    /// stream.
     async fn renew(&mut self, mut requests: Vec<KeepaliveRequest>) {
         let count = requests.iter().map(|request| request.leases.len()).sum();
-        // The quota is checked before the names of the leases are parsed, because parsing takes
-        // milliseconds, which a client above its quota must not be able to cause.
+        // Check the quota first, so that an over-quota client can't make the replica spend
+        // milliseconds parsing lease names.
         if let Err(error) = self.permit.resize(self.leases.len().max(count)) {
             return self.responses.push_back(Err(error.into()));
         }
@@ -222,7 +225,7 @@ impl Session {
             valid_requests += 1;
         }
 
-        // The requests before an invalid one are still answered. The error follows their answers.
+        // Respond to any valid requests that preceded an invalid one before sending the error.
         requests.truncate(valid_requests);
         if !requests.is_empty() {
             let renewed = if keys.is_empty() {
@@ -249,7 +252,7 @@ impl Session {
         }
     }
 
-    /// Assigns the leases of a request to this stream, and adds them to `keys`.
+    /// Assigns a request's leases to this stream and appends them to `keys`.
     fn add_leases(
         &mut self,
         request: &KeepaliveRequest,
@@ -259,21 +262,21 @@ impl Session {
             return Err(from_invalid(Invalid::new(
                 "leases",
                 request.leases.len(),
-                "must have at most 10,000 entries; send several requests",
+                "must have at most 10,000 entries; split larger requests",
             )));
         }
 
         let keepalives = &self.components.instances.keepalives;
         let first_key = keys.len();
 
-        // `moves` counts how often any lease has moved between streams. If it is the same as when
-        // this stream got a lease, the stream still holds that lease and need not claim it again.
+        // `moves` increments whenever any lease moves between streams. If it hasn't changed since
+        // this stream claimed a lease, the claim still stands.
         let moves = keepalives.moves();
         let mut are_held = true;
         for lease in &request.leases {
             let (key, held_as_of) = self.leases.key(lease).map_err(from_invalid)?;
             are_held &= *held_as_of == Some(moves);
-            // The permission is checked only when a lease is new on this stream.
+            // Check permissions only the first time a lease appears on this stream.
             if held_as_of.is_none() {
                 self.client.require_service(&key.service)?;
                 self.client
@@ -288,13 +291,13 @@ impl Session {
 
         if self.leases.len() > LEASES_PER_RENEWAL_MAX {
             return Err(Status::resource_exhausted(format!(
-                "a keepalive stream has at most {LEASES_PER_RENEWAL_MAX} leases; open another \
-                 stream"
+                "too many leases on this keepalive stream (limit {LEASES_PER_RENEWAL_MAX}); open \
+                 another stream"
             )));
         }
         self.permit.resize(self.leases.len().max(keys.len()))?;
 
-        // The certificate is listed under the first instance of the request. An end of 0 means that
+        // Attribute the certificate to the request's first instance. An expiration of 0 means that
         // no certificate is due for renewal.
         let expires_at = request.served_certificate_expires_at;
         let served = match keys.get(first_key) {
@@ -316,7 +319,7 @@ impl Session {
         Ok(())
     }
 
-    /// Adds the answers to `requests`, each with its lost leases.
+    /// Queues a response to each request, listing which of its leases were lost.
     fn respond_to_all(&mut self, requests: Vec<KeepaliveRequest>, lost: &[LeaseKey]) {
         self.components.instances.keepalives.forget(lost);
         for key in lost {
@@ -327,7 +330,7 @@ impl Session {
             self.sent_retirements.shrink_to_fit();
         }
 
-        // This cannot fail, because the number of leases does not rise.
+        // Shrinking a permit can't fail.
         let _ = self.permit.resize(self.leases.len());
 
         let lost_names: HashSet<_> = lost
@@ -338,7 +341,7 @@ impl Session {
             lost_names.contains(&(&*lease.service, &*lease.instance_id, lease.lease))
         };
 
-        // Only the first answer carries the leases that must retire.
+        // Retiring leases are only included in the first response.
         let mut retire = self.newly_retiring();
         for request in requests {
             let mut lost = request.leases;
@@ -353,11 +356,10 @@ impl Session {
         }
     }
 
-    /// An answer with the id of the cluster and new routes.
+    /// Builds the fields common to all responses, including new routes and revocations.
     fn base_response(&mut self) -> KeepaliveResponse {
         let tls = self.components.net.tls.as_deref();
-        // A replica that has just started may lack the newest revocations, so it sends none until
-        // it has caught up.
+        // Don't send revocations until the replica has caught up, since its list may be stale.
         let is_caught_up = self.components.cluster.raft.status().borrow().caught_up;
         KeepaliveResponse {
             revoked: if is_caught_up {
@@ -373,7 +375,7 @@ impl Session {
         }
     }
 
-    /// A response that answers no request.
+    /// Builds an unsolicited response.
     fn notice(&mut self) -> KeepaliveResponse {
         KeepaliveResponse {
             unsolicited: true,
@@ -381,14 +383,14 @@ impl Session {
         }
     }
 
-    /// The routes of this stream's services that have changed since they were last sent.
+    /// Returns the routes that have changed since they were last sent on this stream.
     fn new_routes(&mut self) -> Vec<KnownRoute> {
         if !mem::take(&mut self.has_new_routes) {
             return Vec::new();
         }
 
-        // A service stays in the map after its leases have ended. So that the map cannot grow
-        // without limit, such services are removed once it has more entries than a stream can need.
+        // Entries outlive their leases. To bound memory, prune them once the map is larger than any
+        // stream could need.
         if self.sent_routes.len() > LEASES_PER_RENEWAL_MAX {
             let held: HashSet<_> = self
                 .leases
@@ -408,17 +410,16 @@ impl Session {
                     routes.push(convert::known_route(cluster, view));
                 }
                 Some(_) => {}
-                // This replica has not applied the registration yet, so the next answer retries.
+                // This replica hasn't applied the registration yet, so retry on the next response.
                 None => self.has_new_routes = true,
             }
         }
         routes
     }
 
-    /// All drained leases of this stream, if they differ from those that were sent last.
+    /// Returns this stream's drained leases if the set has changed since it was last sent.
     fn new_drains(&mut self) -> Option<DrainedLeases> {
-        // A replica that has just started may lack the newest drains, so it sends none until it has
-        // caught up.
+        // Don't send drains until the replica has caught up, since its list may be stale.
         if !self.has_new_drains || !self.components.cluster.raft.status().borrow().caught_up {
             return None;
         }
@@ -437,7 +438,7 @@ impl Session {
         Some(DrainedLeases { leases })
     }
 
-    /// Leases of instances that have to retire. Each is returned once.
+    /// Returns the retiring leases that the client hasn't been told about yet.
     fn newly_retiring(&mut self) -> Vec<LeaseRef> {
         let retiring = self
             .components

@@ -1,7 +1,7 @@
-//! The leases of one keepalive stream, found again without parsing their names.
+//! Caches a keepalive stream's parsed lease keys.
 //!
-//! A process sends its leases in the same order each time. So a lease is first expected after the
-//! previous one, and only otherwise found by its name.
+//! Clients send their leases in the same order every time, so a lookup first checks the entry after
+//! the previous match. It only parses and hashes the name on a miss.
 
 use std::collections::HashMap;
 
@@ -11,14 +11,14 @@ use trimtab_registry::rejection::Invalid;
 
 use crate::{convert, sparse_map};
 
-/// The number of moves between streams when this stream last got the lease; `None` for a new lease.
-/// See [`crate::instances::lease::keepalive::KeepaliveStreams::hold`].
+/// The value of the lease move counter when this stream last claimed the lease, or `None` if it
+/// never has. See [`crate::instances::lease::keepalive::KeepaliveStreams::hold`].
 pub(super) type HeldAsOf = Option<u64>;
 
 #[derive(Debug, Default)]
 pub(super) struct LeaseCache {
     entries: Vec<(LeaseKey, HeldAsOf)>,
-    /// The index of each lease.
+    /// Each lease's position in `entries`.
     indexes: HashMap<LeaseKey, usize>,
     next: usize,
 }
@@ -28,12 +28,12 @@ impl LeaseCache {
         self.entries.len()
     }
 
-    /// New leases are at the end, until a lease is removed.
+    /// Iterates over the keys in insertion order, except that removals reorder them.
     pub(super) fn keys(&self) -> impl Iterator<Item = &LeaseKey> {
         self.entries.iter().map(|(key, _)| key)
     }
 
-    /// The lease with this name. It is added if it is new.
+    /// Looks up a lease, inserting it if it's new.
     pub(super) fn key(
         &mut self,
         lease_ref: &LeaseRef,

@@ -45,8 +45,8 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    /// Creates the service. `closing` is cancelled after the client services have ended, because a
-    /// leadership transfer still needs this service.
+    /// Creates the service. `closing` must be canceled after the client-facing services have
+    /// stopped, because the leadership transfer during shutdown needs this service.
     pub(crate) fn new(
         components: Components,
         closing: CancellationToken,
@@ -117,8 +117,8 @@ impl PeerService {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
-            "replica {} belongs to cluster {expected:016x}, the sender to {found:016x}; \
-             check which addresses the replicas were started with",
+            "cluster ID mismatch: replica {} belongs to cluster {expected:016x}, but the sender \
+             belongs to {found:016x}; check the replicas' peer addresses",
             self.components.cluster.id
         )))
     }
@@ -133,13 +133,13 @@ impl Peer for PeerService {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let handle = &self.components.cluster.raft;
         let mut host = Some(client.address.ip());
-        let mut named_sender = VerifiedSender::default();
+        let mut verified_sender = VerifiedSender::default();
         let mut batches = request.into_inner();
 
         loop {
             let batch = tokio::select! {
-                () = self.closing.cancelled() => return Err(Status::unavailable("the replica is stopping")),
-                // The sender must leave this connection, and then opens another stream.
+                () = self.closing.cancelled() => return Err(Status::unavailable("replica is shutting down")),
+                // This connection is closing. End the stream cleanly so that the sender reconnects.
                 () = client.shutdown.cancelled() => return Ok(Response::new(RaftResponse {})),
                 batch = batches.message() => batch?,
             };
@@ -151,7 +151,7 @@ impl Peer for PeerService {
             if batch.cluster_id == handle.cluster_id() {
                 let sender = (ReplicaId(batch.from_replica), batch.from_disk);
                 handle
-                    .check_sender(sender, &mut named_sender)
+                    .check_sender(sender, &mut verified_sender)
                     .await
                     .map_err(DeliverError::from)?;
             } else if let Some(member) = OtherMember::from_request(&batch) {
@@ -159,7 +159,7 @@ impl Peer for PeerService {
             }
 
             handle.step(batch)?;
-            // Connections are reserved for the sender's host after its first accepted batch.
+            // Reserve connection slots for the sender's host once its first batch is accepted.
             if let Some(host) = host.take() {
                 self.connection_limit.reserve_for_host(host);
             }
@@ -176,7 +176,7 @@ impl Peer for PeerService {
             Some(Part::Head(head)) => head,
             _ => {
                 return Err(Status::invalid_argument(
-                    "a snapshot must begin with its head",
+                    "snapshot stream must start with a header",
                 ));
             }
         };
@@ -196,16 +196,16 @@ impl Peer for PeerService {
         while let Some(next) = messages.message().await? {
             match next.part {
                 Some(Part::Chunk(chunk)) => receiver.push(&chunk)?,
-                _ => return Err(Status::invalid_argument("a snapshot has one head")),
+                _ => return Err(Status::invalid_argument("expected a snapshot chunk after the header")),
             }
         }
 
         let message = receiver.finish()?;
         client.require_replica(ReplicaId(message.from))?;
         let sender = (ReplicaId(message.from), from_disk);
-        let mut named_sender = VerifiedSender::default();
+        let mut verified_sender = VerifiedSender::default();
         handle
-            .check_sender(sender, &mut named_sender)
+            .check_sender(sender, &mut verified_sender)
             .await
             .map_err(DeliverError::from)?;
 
@@ -230,7 +230,7 @@ impl Peer for PeerService {
         let handle = &self.components.cluster.raft;
         let Some(lost) = lessor.renew(handle, via, &renewed).await else {
             return Err(Status::unavailable(format!(
-                "replica {} is not the leader, or cannot confirm it",
+                "replica {} is not the leader or could not confirm its leadership",
                 self.components.cluster.id
             )));
         };
@@ -273,7 +273,7 @@ impl Peer for PeerService {
     ) -> Result<Response<QueryResponse>, Status> {
         let request = request.into_inner();
         self.check_cluster(request.cluster_id)?;
-        let unknown = || Status::unimplemented("this release does not know the query");
+        let unknown = || Status::unimplemented("query is not supported by this version");
         let answer = self
             .handle_query(request.query.ok_or_else(unknown)?)
             .await?;
@@ -298,7 +298,7 @@ impl Peer for PeerService {
             (Arc::clone(&status.members), status.applied)
         };
         let membership = &members.membership;
-        // Prefer the address in the log, on which the members agreed.
+        // Prefer the committed address, which all members agree on.
         let address = membership
             .get(local.id)
             .map(|member| member.address.clone());

@@ -1,15 +1,15 @@
-//! gRPC server reflection, so that tools such as grpcurl need no `.proto` files.
+//! gRPC server reflection, so that tools such as grpcurl work without `.proto` files.
 
 use tonic::service::Routes;
 use tonic_reflection::server::Builder;
 
-/// Maximum size of a request, in bytes. It has one name, and the response repeats it.
+/// Request size limit. A request contains a single name, which the response echoes.
 const REQUEST_BYTES_MAX: usize = 1 << 10;
 
-/// Adds both versions of the protocol. Many clients know only `v1alpha`.
+/// Adds both `v1` and `v1alpha`, since many clients only support the latter.
 #[expect(
     clippy::expect_used,
-    reason = "the descriptors are constants, and a test reads them"
+    reason = "the descriptors are constants covered by a test"
 )]
 pub(crate) fn add_to(routes: Routes) -> Routes {
     let builder = || {

@@ -1,4 +1,4 @@
-//! `trimtab.v1.Registration`: instances register, send keepalives and deregister.
+//! `trimtab.v1.Registration`: instance registration, keepalives and deregistration.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -28,7 +28,6 @@ use crate::net::admission::quota::{Permit, Resource};
 use crate::raft::request::COMMANDS_MAX;
 use crate::wall_clock;
 
-/// Keepalives per TTL.
 const RENEWALS_PER_TTL: u32 = 3;
 
 #[derive(Debug)]
@@ -41,7 +40,7 @@ impl RegistrationService {
         RegistrationService { components }
     }
 
-    /// Refuses a request early when too many are in progress.
+    /// Sheds the request early if too many changes are already pending.
     fn check_capacity(&self, changes: usize) -> Result<(), Status> {
         Ok(self.components.cluster.raft.check_capacity(changes)?)
     }
@@ -55,7 +54,7 @@ impl RegistrationService {
             .cluster
             .require_registry(client, request.cluster_id)?;
 
-        // A route from this cluster tells the registry nothing new.
+        // A client's cached route is only useful if it came from a previous cluster.
         let cluster_id = self.components.cluster.raft.cluster_id();
         request.known_route = request
             .known_route
@@ -69,7 +68,7 @@ impl RegistrationService {
         convert::register(request, tls_identity, wall_clock::now()).map_err(from_invalid)
     }
 
-    fn registers_again(&self) -> Reregistration {
+    fn reregistration(&self) -> Reregistration {
         let cluster = &self.components.cluster;
         if cluster.warmup_remaining().is_some() || cluster.settle_remaining().is_some() {
             Reregistration::AfterLostData
@@ -90,7 +89,7 @@ impl RegistrationService {
     }
 }
 
-/// The number of instances that one call registers. Fails if there are none, or too many.
+/// Counts the instances in an RPC, failing if there are none or too many.
 fn count(requests: &[RegisterRequest]) -> Result<usize, Status> {
     let count = requests
         .iter()
@@ -99,7 +98,7 @@ fn count(requests: &[RegisterRequest]) -> Result<usize, Status> {
     if (1..=COMMANDS_MAX).contains(&count) {
         Ok(count)
     } else {
-        let rule = "must register 1 to 1,000 instances; send several requests";
+        let rule = "must register 1 to 1,000 instances; split larger batches";
         Err(from_invalid(Invalid::new("requests", count, rule)))
     }
 }
@@ -125,7 +124,7 @@ impl Registration for RegistrationService {
 
         let command = self.command(&client, request)?;
         let writer = self.components.writer(&client);
-        let grant = writer.register(command, self.registers_again()).await?;
+        let grant = writer.register(command, self.reregistration()).await?;
         Ok(Response::new(self.response(&grant)))
     }
 
@@ -141,8 +140,8 @@ impl Registration for RegistrationService {
             self.components
                 .cluster
                 .require_registry(&client, request.cluster_id)?;
-            // A missing permission refuses the whole batch, because a refusal for each of 1,000
-            // instances would take milliseconds. An invalid name is refused later, on its own.
+            // Reject the whole batch on a permission error, because building 1,000 separate errors
+            // would take milliseconds. Invalid names are rejected individually below.
             if let Ok(service) = ServiceName::parse(&request.service) {
                 client.require_service(&service)?;
             }
@@ -150,15 +149,14 @@ impl Registration for RegistrationService {
 
         let mut commands = Vec::with_capacity(requests.len());
         for request in requests {
-            // This yields now and then, so that other tasks, such as Raft's, do not have to wait
-            // for the whole batch.
+            // Yield periodically so that a large batch doesn't starve Raft and other tasks.
             consume_budget().await;
             commands.push(self.command(&client, request));
         }
 
         let writer = self.components.writer(&client);
         let grants = writer
-            .register_each(commands, self.registers_again())
+            .register_each(commands, self.reregistration())
             .await?;
 
         let mut results = Vec::with_capacity(grants.len());

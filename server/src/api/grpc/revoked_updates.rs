@@ -1,4 +1,4 @@
-//! Passes the revoked identities to the client of a stream.
+//! Pushes the revocation list to streaming clients.
 
 use std::collections::HashSet;
 
@@ -7,8 +7,8 @@ use trimtab_proto::v1::RevokedIdentities;
 
 use crate::api::Components;
 
-/// Tells the client of one stream the revoked identities, and each change. `None`: the replica has
-/// no TLS.
+/// Yields the revocation list when a stream opens and after every change. Contains `None` if TLS is
+/// disabled.
 #[derive(Debug)]
 pub(crate) struct RevokedUpdates(Option<watch::Receiver<HashSet<trimtab_tls::Identity>>>);
 
@@ -25,7 +25,7 @@ impl RevokedUpdates {
         RevokedUpdates(revoked)
     }
 
-    /// All revoked identities, if they have changed since the last call.
+    /// Returns the full revocation list if it has changed since the last call.
     pub(crate) fn next(&mut self) -> Option<RevokedIdentities> {
         let revoked = self.0.as_mut()?;
         if !revoked.has_changed().unwrap_or(false) {

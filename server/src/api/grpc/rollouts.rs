@@ -1,4 +1,4 @@
-//! `trimtab.v1.Rollouts`: starts, steers and describes rollouts.
+//! `trimtab.v1.Rollouts`: starting, controlling and inspecting rollouts.
 
 use tonic::{Request, Response, Status};
 use trimtab_proto::v1::rollouts_server::Rollouts;

@@ -1,4 +1,4 @@
-//! `trimtab.v1.Routing`: changes of routes, their history, and descriptions of services.
+//! `trimtab.v1.Routing`: route changes, change history and service status.
 
 use std::pin::Pin;
 

@@ -1,4 +1,4 @@
-//! `trimtab.v1.Sources`: sources send their instances, and operators decide about them.
+//! `trimtab.v1.Sources`: instance sync and source administration.
 
 mod session;
 

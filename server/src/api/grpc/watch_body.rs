@@ -1,4 +1,4 @@
-//! One watch stream as an HTTP body: polls requests, sends updates.
+//! Drives a watch stream from its HTTP response body, reading requests and sending updates.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -24,45 +24,45 @@ use crate::convert;
 use crate::net::admission::limits::REQUEST_BYTES_MAX;
 use crate::net::admission::quota::Permit;
 
-/// Number of callers that a replica can accept in a second without a delay for others.
+/// The reconnect rate that a replica can absorb without delaying other clients.
 const RECONNECTS_PER_SECOND: u64 = 5_000;
 
-/// Minimum time over which callers leave a replica that stops.
+/// Minimum window over which to spread reconnects during shutdown.
 const RECONNECT_WINDOW_MIN: Duration = Duration::from_millis(100);
 
-/// Maximum time over which callers leave a replica that stops. The other replicas wait 8 seconds
-/// for these callers (`CLIENT_RECONNECT_WINDOW`).
+/// Maximum window over which to spread reconnects during shutdown. It must fit within the 8 seconds
+/// that other replicas wait for these callers (`CLIENT_RECONNECT_WINDOW`).
 const RECONNECT_WINDOW_MAX: Duration = Duration::from_secs(3);
 
-/// Maximum number of requests of one stream that are handled before other tasks can run.
+/// How many requests a stream handles before yielding to other tasks.
 const REQUESTS_PER_POLL: usize = 128;
 
-/// A watch stream as the body of its response. It is dropped when the caller disconnects.
+/// A watch stream's response body, dropped when the caller disconnects.
 pub(super) struct Session {
     components: Components,
     requests: Streaming<WatchRequest>,
     stream: WatchStream,
-    /// The quota for the subscriptions of the stream.
+    /// Charges the stream's subscriptions to the client's quota.
     permit: Permit,
     _server_state: Subscription,
-    /// Returns when the caller must leave this connection.
+    /// Completes when the server wants to close this connection.
     client_shutdown: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// Answers that wait to be sent: at most the answers to the requests of one poll.
+    /// Queued responses, such as the welcome and going-away messages. View updates aren't queued.
     responses: VecDeque<Update>,
     revoked: RevokedUpdates,
-    /// The value of `possibly_stale` that the caller was told last.
-    sent_cut_off: bool,
-    /// Whether the last poll sent an answer and read no requests.
+    /// The last `possibly_stale` value sent to the caller.
+    sent_stale: bool,
+    /// Whether the last poll sent a response without reading any requests.
     has_sent: bool,
-    /// The status with which the stream ends.
+    /// The status to send in the trailers, set once the stream starts closing.
     final_status: Option<Result<(), Status>>,
     is_finished: bool,
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // The stream counts as broken even if the caller has ended it. The caller may be connecting
-        // to another replica, and uses its last view until then.
+        // Treat even a clean close as a broken stream, because the caller may still be using its
+        // last view while it connects to another replica.
         self.stream
             .on_disconnect(self.components.cluster.started.elapsed());
     }
@@ -95,7 +95,7 @@ impl Session {
             permit,
             client_shutdown,
             revoked: RevokedUpdates::new(&components),
-            sent_cut_off: components.callers.server_state.is_isolated(),
+            sent_stale: components.callers.server_state.is_isolated(),
             components,
             has_sent: false,
             requests: watch_requests(body, REQUEST_BYTES_MAX),
@@ -105,7 +105,7 @@ impl Session {
         }
     }
 
-    /// Handles requests. Returns whether there may be more.
+    /// Handles buffered requests. Returns `true` if it stopped at the per-poll limit.
     fn handle_requests(&mut self, context: &mut Context<'_>) -> bool {
         for _ in 0..REQUESTS_PER_POLL {
             let request = match Pin::new(&mut self.requests).poll_next(context) {
@@ -140,10 +140,10 @@ impl Session {
         true
     }
 
-    /// Ends the stream with a goodbye if the replica stops, or if the caller must leave this
-    /// connection.
+    /// Queues a `GoingAway` and ends the stream if the replica or connection is shutting down.
     fn poll_going_away(&mut self, context: &mut Context<'_>) {
-        // If the replica stops, all its callers leave together. Otherwise only this caller does.
+        // A replica shutdown disconnects every caller at once, so it needs a wider reconnect
+        // window.
         let leaving_callers = if self.components.callers.server_state.is_stopping() {
             self.components.callers.connected.count()
         } else if self.client_shutdown.as_mut().poll(context).is_ready() {
@@ -159,7 +159,7 @@ impl Session {
         }
     }
 
-    /// The next answer.
+    /// Polls for the next encoded response.
     fn poll_response(&mut self, context: &mut Context<'_>) -> Poll<Bytes> {
         if self.stream.has_sent_welcome()
             && let Some(revoked) = self.revoked.next()
@@ -170,14 +170,13 @@ impl Session {
 
         let is_isolated = self.components.callers.server_state.is_isolated();
         if let Some(response) = self.responses.pop_front() {
-            self.sent_cut_off = is_isolated;
+            self.sent_stale = is_isolated;
             return Poll::Ready(response.framed(is_isolated));
         }
 
-        // The caller learns at once that its views may be stale, or no longer are, even if no
-        // service has changed.
-        if is_isolated != self.sent_cut_off {
-            self.sent_cut_off = is_isolated;
+        // Tell the caller as soon as staleness changes, even if there's no update to send.
+        if is_isolated != self.sent_stale {
+            self.sent_stale = is_isolated;
             let staleness_update = WatchResponse {
                 kind: None,
                 possibly_stale: is_isolated,
@@ -204,13 +203,13 @@ impl HttpBody for Session {
             return Poll::Ready(None);
         }
 
-        // The waker is set before anything is read, so that a later change wakes this task.
+        // Register the waker before reading any state, to avoid a lost wakeup.
         this.stream.notifier().set_waker(context);
         this.poll_going_away(context);
 
-        // Most wake-ups are for a change of a service, so an update is sent before the requests are
-        // polled, which takes the lock of the connection. The next poll skips this step, so that a
-        // steady flow of updates cannot keep the requests from being read.
+        // Most wakeups are for service changes, so try sending an update before polling for
+        // requests, which takes the connection lock. Skip this fast path on the following poll so
+        // that a steady flow of updates can't starve requests.
         if this.final_status.is_none() {
             if this.has_sent {
                 this.has_sent = false;
@@ -222,7 +221,7 @@ impl HttpBody for Session {
 
         let has_more_requests = this.final_status.is_none() && this.handle_requests(context);
 
-        // A stream that ends still sends the answers that are waiting, but no further updates.
+        // A closing stream flushes its queued responses but sends no more updates.
         let can_send = this.final_status.is_none() || !this.responses.is_empty();
         if can_send && let Poll::Ready(bytes) = this.poll_response(context) {
             return Poll::Ready(Some(Ok(Frame::data(bytes))));
@@ -243,7 +242,7 @@ impl HttpBody for Session {
     }
 }
 
-/// Spreads the reconnects of this number of callers over time.
+/// Builds a `GoingAway` whose reconnect window scales with the number of departing callers.
 fn going_away_message(callers: usize) -> GoingAway {
     let millis = callers as u64 * 1_000 / RECONNECTS_PER_SECOND;
     let within = Duration::from_millis(millis).clamp(RECONNECT_WINDOW_MIN, RECONNECT_WINDOW_MAX);

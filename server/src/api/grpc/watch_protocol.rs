@@ -1,4 +1,8 @@
-//! The protocol of one watch stream, without socket or clock.
+//! The server-side state machine for a watch stream.
+//!
+//! A caller sends `Hello`, subscribes to services, and then sends acks and load reports. The server
+//! responds with a view or delta whenever a subscribed service changes. This module performs no I/O
+//! and takes time as an input, so the simulation can drive it.
 
 use std::collections::HashMap;
 use std::mem;
@@ -39,23 +43,23 @@ pub const LOADS_PER_REPORT_MAX: usize = 1_024;
 
 const CALLER_NAME_BYTES_MAX: usize = 128;
 
-/// The number of the field `possibly_stale` in the message `WatchResponse`.
+/// The field number of `WatchResponse.possibly_stale`.
 const STALE_FIELD_NUMBER: u8 = 5;
 
-/// The field `possibly_stale = true` as Protobuf encodes it: a tag, then the value. The tag has the
-/// number of the field above three bits for the wire type, which is 0 for a `bool`.
+/// The Protobuf encoding of `possibly_stale = true`: the tag (field number and varint wire type 0),
+/// followed by the value.
 const STALE_FIELD: [u8; 2] = [STALE_FIELD_NUMBER << 3, 1];
 
-/// Facts about the replica in the first answer of a stream.
+/// Replica details sent in a stream's `Welcome` message.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplicaInfo {
     pub replica: ReplicaId,
     pub cluster: u64,
-    /// Time for which the registry still counts as new.
+    /// Time left in a new registry's warmup period.
     pub warmup_remaining: Option<Duration>,
-    /// The cluster whose snapshot this cluster was restored from; 0 for none.
+    /// The ID of the cluster that this one was restored from, or 0 if none.
     pub restored_from: u64,
-    /// Whether the replica had all confirmed changes when the stream began.
+    /// Whether the replica had applied all committed changes when the stream opened.
     pub is_current: bool,
 }
 
@@ -70,7 +74,7 @@ pub struct WatchStream {
     services: HashMap<ServiceName, WatchedService>,
     connection: Option<ConnectionId>,
     report_limit: ReportLimit,
-    /// The release that makes the calls which this stream reports.
+    /// The release that this stream's reported traffic originates from.
     source: Source,
 }
 
@@ -78,27 +82,27 @@ pub struct WatchStream {
 struct WatchedService {
     subscription: Subscription,
     accepts_deltas: bool,
-    /// The view that the caller had when it subscribed, until the first answer.
+    /// The view that the caller already had when it subscribed. Cleared by the first update.
     known_view: Option<Subscribe>,
-    /// The revision from which the next delta starts. `None` if the caller needs a whole view.
+    /// The base revision for the next delta, or `None` if the caller needs a full view.
     sent_revision: Option<u64>,
-    /// The newest revision of any answer. An ack of a later revision is not valid.
+    /// The latest revision sent. Acks for higher revisions are ignored.
     latest_revision: u64,
 }
 
-/// The entries of one load report, after they were checked against the views.
+/// A load report's entries, validated against the current views.
 #[derive(Default)]
 struct ValidatedReport {
     loads: Vec<(Subject, ReportedLoad)>,
-    /// The number of calls in flight to each group.
+    /// In-flight request counts by group.
     in_flight: Vec<((ServiceName, GroupName), u64)>,
 }
 
 #[derive(Clone, Debug)]
 pub enum Update {
-    /// An answer to many callers: encoded once, in a gRPC frame.
+    /// A pre-encoded gRPC frame shared between callers.
     Shared(Bytes),
-    /// An answer to one caller.
+    /// A response specific to one caller.
     Owned(Box<watch_response::Kind>),
 }
 
@@ -132,12 +136,12 @@ impl WatchStream {
         }
     }
 
-    /// The notifier that wakes the task of this stream.
+    /// Returns the notifier that wakes this stream's task.
     pub fn notifier(&self) -> &Arc<Notifier> {
         &self.notifier
     }
 
-    /// Whether the caller has got its first answer.
+    /// Returns whether the `Hello`/`Welcome` handshake has completed.
     pub(super) fn has_sent_welcome(&self) -> bool {
         self.connection.is_some()
     }
@@ -153,7 +157,7 @@ impl WatchStream {
         }
     }
 
-    /// The next update. Services are sent in the order of their changes.
+    /// Polls for the next update. Services are sent in the order in which they changed.
     pub fn poll_update(&mut self, context: &Context<'_>) -> Poll<Update> {
         self.notifier.set_waker(context);
         while let Some(service) = self.notifier.pop() {
@@ -168,7 +172,7 @@ impl WatchStream {
         Poll::Pending
     }
 
-    /// Handles a request. Some requests have an answer.
+    /// Handles a request and returns its immediate response, if it has one.
     pub fn handle_request(
         &mut self,
         now: Duration,
@@ -199,7 +203,7 @@ impl WatchStream {
             }
             Some(watch_request::Kind::Ack(ack)) => {
                 let service = ServiceName::parse(&ack.service).map_err(from_invalid)?;
-                // A caller can only confirm a revision that this stream has already reached.
+                // Ignore acks for revisions that this stream hasn't sent yet.
                 if let Some(watched) = self.services.get(&service)
                     && ack.revision <= watched.latest_revision
                 {
@@ -214,17 +218,17 @@ impl WatchStream {
                 return Err(from_invalid(Invalid::new(
                     "kind",
                     "hello",
-                    "must be sent once",
+                    "must only be sent once",
                 )));
             }
-            // A newer client may send a kind of request that this release does not know.
+            // Ignore unknown request types from newer clients.
             None => {}
         }
         Ok(None)
     }
 
     fn handle_hello(&mut self, hello: Hello) -> Result<watch_response::Kind, Status> {
-        // A caller's id must follow the same rules as the id of an instance.
+        // Caller IDs have the same syntax as instance IDs.
         InstanceId::parse(&hello.caller_id)
             .map_err(|invalid| from_invalid(invalid.at("hello.caller_id")))?;
         if hello.name.len() > CALLER_NAME_BYTES_MAX {
@@ -236,7 +240,8 @@ impl WatchStream {
         }
         if hello.secret == 0 && !hello.observer && self.client.identity().is_some() {
             let rule =
-                "must be a random number; otherwise other clients can acknowledge for this caller";
+                "must be a nonzero random number, so that other clients cannot ack on this \
+                 caller's behalf";
             return Err(from_invalid(Invalid::new("hello.secret", 0, rule)));
         }
 
@@ -275,15 +280,16 @@ impl WatchStream {
         connection: ConnectionId,
         mut request: Subscribe,
     ) -> Result<(), Status> {
-        // The request is kept as `known_view`, so the name is moved out of it and freed. Even a
-        // short name can hold much memory: if a client sends the field twice, the decoder reuses
-        // the buffer of the first value, which may be large.
+        // The request is retained as `known_view`, so take the name out and free it. Even a short
+        // name can pin a large allocation, because the decoder reuses the first value's buffer if a
+        // client sends the field twice.
         let name = mem::take(&mut request.service);
         let service = ServiceName::parse(&name).map_err(from_invalid)?;
 
         if !self.services.contains_key(&service) && self.services.len() >= SUBSCRIPTIONS_MAX {
             return Err(Status::resource_exhausted(format!(
-                "a watch stream has at most {SUBSCRIPTIONS_MAX} services; open another stream"
+                "too many services on this watch stream (limit {SUBSCRIPTIONS_MAX}); open \
+                 another stream"
             )));
         }
 
@@ -306,15 +312,15 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Counts the calls of a load report. If an entry is invalid, none of them is counted.
+    /// Records a load report. If any entry is invalid, nothing is recorded.
     fn report(
         &mut self,
         now: Duration,
         connection: ConnectionId,
         reports: &LoadReports,
     ) -> Result<(), Status> {
-        // A report above the rate limit is dropped unread, which bounds the work that one stream
-        // can cause. The stream stays open, so that the caller still gets its views.
+        // Drop reports over the rate limit to bound per-stream work, but keep the stream open so
+        // that the caller still receives views.
         if !self.report_limit.allows(now) {
             return Ok(());
         }
@@ -348,17 +354,17 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Adds the calls to one group to `validated`.
+    /// Adds one group's load to `validated`.
     ///
-    /// The calls count only if the stream subscribes to the service, and the service and the group
-    /// exist. Otherwise a caller could fill the memory with invented names.
+    /// The load only counts if the group exists and the stream subscribes to its service, so that a
+    /// caller can't exhaust memory with made-up names.
     fn add_group_load(
         &self,
         validated: &mut ValidatedReport,
         group_load: &GroupLoad,
     ) -> Result<(), Status> {
         let service = ServiceName::parse(&group_load.service).map_err(from_invalid)?;
-        // Calls that found no instance have no group.
+        // The group is empty for requests that found no instance.
         let group = parse_target_group(&group_load.group).map_err(from_invalid)?;
         let latest = self.views.latest(&service);
 
@@ -373,9 +379,9 @@ impl WatchStream {
             requests_in_flight = group_load.in_flight;
         }
 
-        // A group whose calls do not count is listed with 0, which clears its earlier number.
+        // Record 0 for an ignored group, to clear its previous in-flight count.
         if let Some(group) = group {
-            // Calls to the name `GROUP.SERVICE` are in flight to the service that has the group.
+            // Attribute requests for `GROUP.SERVICE` to the parent service.
             let service = latest.group_of().cloned().unwrap_or(service);
             validated
                 .in_flight
@@ -384,8 +390,8 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Adds the failed calls to one instance to `validated`, if the stream subscribes to the service
-    /// and the instance exists.
+    /// Adds one instance's errors to `validated`, if the instance exists and the stream subscribes
+    /// to its service.
     fn add_instance_errors(
         &self,
         validated: &mut ValidatedReport,
@@ -412,7 +418,7 @@ impl WatchStream {
 }
 
 impl WatchedService {
-    /// Starts again after another subscribe request of the caller.
+    /// Resets the subscription when the caller resubscribes.
     fn restart(&mut self, request: Subscribe) {
         self.accepts_deltas = request.accepts_deltas;
         self.known_view = Some(request);
@@ -420,17 +426,18 @@ impl WatchedService {
         self.subscription.notify();
     }
 
-    /// The update that brings the caller to the current state of the service. `None` if the caller
-    /// has that state already, or a newer one.
+    /// Returns the update that brings the caller up to date, or `None` if it's already current or
+    /// ahead of this replica.
     ///
-    /// `is_current` says that this replica had all confirmed changes when the stream began.
+    /// `is_current` is whether this replica had applied all committed changes when the stream
+    /// opened.
     fn next_update(&mut self, service: &ServiceName, is_current: bool) -> Option<Update> {
         let published = self.subscription.latest();
         let revision = published.revision();
 
-        // A caller with a higher revision usually got it from a replica that is ahead of this one,
-        // so the answer waits until this replica has caught up. A current replica does not wait:
-        // the cluster never confirmed that revision, so the caller's view must be replaced.
+        // A caller that is ahead usually came from a more up-to-date replica, so wait to catch up.
+        // But if this replica is current, the cluster never committed the caller's revision, and
+        // its view must be replaced.
         if !is_current
             && let Some(known_view) = &self.known_view
             && known_view.known_revision > revision
@@ -439,7 +446,7 @@ impl WatchedService {
         }
 
         if let Some(known_view) = self.known_view.take() {
-            // This is the first answer since the caller subscribed.
+            // This is the first update since the caller subscribed.
             if let Some(present) = published.present()
                 && has_view(present, &known_view)
             {
@@ -452,7 +459,7 @@ impl WatchedService {
             }
             self.sent_revision = delta_base(&known_view, revision);
         } else if self.sent_revision == Some(revision) {
-            // The stream was woken for a view that it has sent already.
+            // Spurious wakeup: this view has already been sent.
             return None;
         }
 
@@ -475,24 +482,24 @@ impl WatchedService {
     }
 }
 
-/// The revision from which the first delta for a caller can start. `None` if the caller has no
-/// view, which it sends as revision 0, or if its view is ahead of `current_revision`.
+/// Returns the base revision for a caller's first delta, or `None` if the caller has no view
+/// (revision 0) or is ahead of `current_revision`.
 ///
-/// The caller's view may differ from this replica's view of the same revision. That needs no check
-/// here, because the caller detects it by the digest in the delta.
+/// There's no need to check that the caller's view matches this replica's at that revision, because
+/// the caller verifies the delta's digest.
 fn delta_base(known_view: &Subscribe, current_revision: u64) -> Option<u64> {
     let known_revision = known_view.known_revision;
     let is_usable = (1..=current_revision).contains(&known_revision);
     is_usable.then_some(known_revision)
 }
 
-/// Whether the view that the caller knows is the same as `present`.
+/// Returns whether the caller already has the view in `present`.
 fn has_view(present: &PublishedView, known_view: &Subscribe) -> bool {
     if present.view.revision.0 != known_view.known_revision {
         return false;
     }
 
-    // A caller that has no digest of its view sends 0, and the checksum instead.
+    // Callers that don't track digests send 0, so compare checksums instead.
     match known_view.known_digest {
         0 => present.encoded().update.checksum == known_view.known_checksum,
         digest => present.digest() == digest,
@@ -500,12 +507,11 @@ fn has_view(present: &PublishedView, known_view: &Subscribe) -> bool {
 }
 
 impl Update {
-    /// An answer to one caller.
     pub(super) fn owned(kind: watch_response::Kind) -> Update {
         Update::Owned(Box::new(kind))
     }
 
-    /// The encoded answer in a gRPC frame.
+    /// Encodes the update as a gRPC frame.
     pub fn framed(self, possibly_stale: bool) -> Bytes {
         match self {
             Update::Shared(frame) if !possibly_stale => frame,
@@ -517,7 +523,7 @@ impl Update {
         }
     }
 
-    /// The decoded answer, for tests and the simulation.
+    /// Decodes the update, for tests and the simulation.
     pub fn decoded(self, possibly_stale: bool) -> Option<WatchResponse> {
         let frame = self.framed(possibly_stale);
         WatchResponse::decode(frame.slice(convert::FRAME_HEADER_BYTES..)).ok()

@@ -1,5 +1,5 @@
-//! The routes that change weights, rules, policies and instances. `openapi.toml` describes their
-//! fields.
+//! Handlers that change weights, rules, policies and instances. Their request fields are documented
+//! in `openapi.toml`.
 
 use std::collections::BTreeMap;
 
@@ -168,7 +168,7 @@ pub(crate) async fn policy(
     State(components): State<Components>,
     change: Change<Policy>,
 ) -> JsonResult<ShiftResponse> {
-    // The settings that the request leaves out must be the newest ones.
+    // Catch up first, so that omitted settings are filled in from the latest policy.
     components.monitor.get_revision().await?;
     let service = change.service.clone();
     let current = components.monitor.get_route(GetRouteRequest { service })?;
@@ -224,7 +224,7 @@ pub(crate) async fn rollback(
         (None, true, None) => Some(Undo::LastChange(true)),
         (None, false, Some(revision)) => Some(Undo::ToRevision(revision)),
         _ => {
-            let message = "set at most one of group, last_change and to_revision";
+            let message = "group, last_change and to_revision are mutually exclusive";
             return Err(HttpError::invalid(message));
         }
     };

@@ -1,4 +1,4 @@
-//! Serves the files of `server/console`, which are part of the binary.
+//! Serves the web console from assets embedded in the binary.
 
 use axum::response::{Html, IntoResponse, Response};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
@@ -17,7 +17,7 @@ macro_rules! assets {
     };
 }
 
-/// Names and contents.
+/// Embedded assets, as `(path, contents)` pairs.
 const ASSETS: &[(&str, &str)] = assets![
     "actions.js",
     "address.js",
@@ -62,8 +62,8 @@ const ASSETS: &[(&str, &str)] = assets![
     "styles/parts.css",
 ];
 
-/// All pages have the same document. Its script reads the path. Its links are relative, because a
-/// proxy may add a prefix.
+/// Serves the HTML shell for every console page, leaving routing to the client. Asset links are
+/// relative because a proxy may add a path prefix.
 pub(crate) async fn page(uri: Uri) -> Html<String> {
     let depth = uri.path().matches('/').skip(1).count();
     let assets = format!("\"{}assets/", "../".repeat(depth));
@@ -73,7 +73,7 @@ pub(crate) async fn page(uri: Uri) -> Html<String> {
 pub(crate) async fn asset(uri: Uri, request: HeaderMap) -> Result<Response, HttpError> {
     let requested = uri.path().strip_prefix("/assets/");
     let found = ASSETS.iter().find(|(name, _)| Some(*name) == requested);
-    let (name, content) = found.ok_or_else(|| Status::not_found("there is no such file"))?;
+    let (name, content) = found.ok_or_else(|| Status::not_found("file not found"))?;
 
     let content_type = match name.rsplit('.').next() {
         Some("css") => "text/css; charset=utf-8",
@@ -81,7 +81,7 @@ pub(crate) async fn asset(uri: Uri, request: HeaderMap) -> Result<Response, Http
         _ => "text/javascript; charset=utf-8",
     };
 
-    // The browser asks each time, because an upgrade changes the files.
+    // Make browsers revalidate on every load, so that they pick up new assets after an upgrade.
     let tag = format!("\"{:016x}\"", checksum(content.as_bytes()));
     let headers = [
         (CONTENT_TYPE, content_type),

@@ -1,4 +1,4 @@
-//! Server-sent events. All viewers of one topic share the work, and the encoded bytes.
+//! Server-sent events. Each topic's events are computed and encoded once for all of its viewers.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -34,16 +34,16 @@ use crate::tasks::panic_message;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The heartbeat is an event, because scripts in a browser do not see comments.
+/// Sent as an event rather than an SSE comment, because browsers don't expose comments to scripts.
 const HEARTBEAT: &[u8] = b"event: heartbeat\ndata: {}\n\n";
 
-/// The time between two events of a topic is the longest of `PERIOD_MIN`, `PERIOD_PER_TOPIC` times
-/// the topics, and `PERIOD_PER_VIEWER` times the viewers. That bounds the work per second.
+/// A topic's update period is `max(PERIOD_MIN, PERIOD_PER_TOPIC * topics, PERIOD_PER_VIEWER *
+/// viewers)`, which bounds the total work per second.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 const PERIOD_PER_TOPIC: Duration = Duration::from_millis(50);
 const PERIOD_PER_VIEWER: Duration = Duration::from_millis(10);
 
-/// How often in a period a topic looks for a change by an operator or a rollout.
+/// How many times per period to check for changes made by an operator or rollout.
 const CHECKS_PER_PERIOD: u32 = 5;
 
 const SERVICES_DEFAULT: u32 = 50;
@@ -69,10 +69,10 @@ enum Topic {
     Cluster,
 }
 
-/// The topics that have viewers.
+/// Event feeds for the topics that currently have viewers.
 pub(crate) struct Feeds {
     components: Components,
-    /// The last event of each topic. Empty before the first.
+    /// Each topic's latest event, which is initially empty.
     events: Mutex<HashMap<Topic, watch::Sender<Bytes>>>,
 }
 
@@ -83,7 +83,7 @@ pub(crate) async fn get(
 ) -> Result<impl IntoResponse, HttpError> {
     let limit = page_size(query.limit, SERVICES_DEFAULT, SERVICES_MAX)?;
     let topic = match (query.service, query.cluster) {
-        (Some(_), true) => return Err(HttpError::invalid("set either service or cluster")),
+        (Some(_), true) => return Err(HttpError::invalid("service and cluster are mutually exclusive")),
         (Some(name), false) => Topic::Service(ServiceName::parse(&name).map_err(from_invalid)?),
         (None, true) => Topic::Cluster,
         (None, false) => Topic::Overview(Selection {
@@ -96,7 +96,7 @@ pub(crate) async fn get(
         }),
     };
 
-    // A replica that has not caught up answers with an error, so that the client tries another.
+    // Fail until this replica has caught up, so that the client tries another.
     feeds.components.cluster.require_caught_up()?;
     let leaving = ClientConnection::from_extensions(&extensions)?
         .shutdown
@@ -115,7 +115,7 @@ pub(crate) async fn get(
     let events = stream::select(updates, heartbeats).take_until(ended);
     let body = Body::from_stream(events.map(Ok::<_, Infallible>));
 
-    // Without the second header, nginx holds the events back.
+    // `x-accel-buffering` stops nginx from buffering the events.
     let headers = [
         ("content-type", "text/event-stream"),
         ("x-accel-buffering", "no"),
@@ -143,10 +143,10 @@ impl Feeds {
         sender.subscribe()
     }
 
-    /// Sends the events of a topic until it has no viewer.
+    /// Publishes a topic's events until its last viewer disconnects.
     async fn produce(self: Arc<Self>, topic: Topic, sender: watch::Sender<Bytes>) {
-        // The first event is built from the last status. With many services, collecting a new one
-        // would delay the first page.
+        // Start with the cached status, because collecting a fresh one for many services would slow
+        // the initial page load.
         if let (Topic::Overview(selection), Some(status)) =
             (&topic, self.components.monitor.last_status())
         {
@@ -155,8 +155,8 @@ impl Feeds {
 
         while let Some(period) = self.next_period(&topic) {
             let changes = self.components.monitor.timeline.changes();
-            // A panic is caught and sent as a problem. If it ended this task, the viewers would
-            // take the last status for a current one.
+            // Report panics as `problem` events. If this task died instead, viewers would keep
+            // showing a stale status with no warning.
             let event = AssertUnwindSafe(self.status(&topic))
                 .catch_unwind()
                 .await
@@ -164,7 +164,7 @@ impl Feeds {
             let problem = |status| encode("problem", &HttpError::from(status).to_json());
             sender.send_replace(event.unwrap_or_else(problem));
 
-            // The wait ends early after a change by an operator or a rollout.
+            // Cut the wait short if an operator or rollout makes a change.
             for _ in 0..CHECKS_PER_PERIOD {
                 sleep(period / CHECKS_PER_PERIOD).await;
                 if self.components.monitor.timeline.changes() != changes {
@@ -174,7 +174,8 @@ impl Feeds {
         }
     }
 
-    /// The time between two events. Removes the topic and returns `None` if it has no viewer.
+    /// Returns the delay until the next event, or removes the topic and returns `None` if it has no
+    /// viewers.
     fn next_period(&self, topic: &Topic) -> Option<Duration> {
         let mut events = self.events.lock();
         if events.get(topic)?.is_closed() {
@@ -211,8 +212,9 @@ impl Feeds {
     }
 }
 
-/// Cuts the list of instances to [`INSTANCES_MAX`], because a service can have 20,000. Instances
-/// with the most errors are kept first, and among equals those that are not ready.
+/// Truncates the instance list to [`INSTANCES_MAX`], since a service can have 20,000.
+///
+/// Keeps the instances with the most errors, breaking ties in favor of unready ones.
 fn limit_instances(description: &mut DescribeResponse) {
     if description.instances.len() > INSTANCES_MAX {
         let is_ready =
@@ -225,8 +227,8 @@ fn limit_instances(description: &mut DescribeResponse) {
 
 fn encode(name: &str, data: &impl Serialize) -> Bytes {
     let mut event = format!("event: {name}\ndata: ").into_bytes();
-    // Serializing these messages cannot fail. Compact JSON has no line break, which would end the
-    // `data` field.
+    // Serializing these messages can't fail, and compact JSON contains no newlines that would
+    // terminate the `data` field.
     let _ = serde_json::to_writer(&mut event, data);
     event.extend(b"\n\n");
     event.into()

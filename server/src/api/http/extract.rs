@@ -1,4 +1,4 @@
-//! Reads the path, the query and the body of a request. Bad input gets the JSON of an error.
+//! Path, query and body extractors that reject invalid input with a JSON error.
 
 use std::time::Duration;
 
@@ -19,24 +19,24 @@ use crate::errors::from_invalid;
 use crate::net::admission::http_error::HttpError;
 use crate::operations::principal::Principal;
 
-/// The service in the path.
+/// The `{service}` path parameter.
 pub(crate) struct Service(pub(super) ServiceName);
 
-/// The instance id in the path.
+/// The `{instance}` path parameter.
 pub(crate) struct Instance(pub(super) String);
 
 pub(crate) struct Query<T>(pub(super) T);
 
-/// A request to change the service in the path.
+/// A request to change the service named in the path.
 pub(crate) struct Change<T> {
     pub(super) service: String,
     pub(super) client: Principal,
     pub(super) options: Option<ChangeOptions>,
-    /// The fields of the body that are not in `options`.
+    /// The remaining body fields after extracting `options`.
     pub(super) body: T,
 }
 
-/// A body or a query without fields.
+/// A body or query that accepts no fields.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Empty {}
@@ -52,7 +52,8 @@ struct Options {
     request_id: String,
 }
 
-/// serde cannot refuse unknown fields of a flattened struct, so the body is split by these names.
+/// The fields of `Options`. The body is split manually because serde doesn't support
+/// `deny_unknown_fields` with `flatten`.
 const OPTIONS: [&str; 6] = ["actor", "reason", "dry_run", "force", "retry", "request_id"];
 
 #[derive(Deserialize)]
@@ -101,9 +102,9 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
     async fn from_request(request: Request, _: &S) -> Result<Change<T>, HttpError> {
         let (mut parts, body) = request.into_parts();
         require_json(&parts)?;
-        // Otherwise `?dry_run=true` would make the change.
+        // Silently ignoring `?dry_run=true` would apply the change for real.
         if parts.uri.query().is_some_and(|query| !query.is_empty()) {
-            let message = "a change takes no query; put its options into the JSON body";
+            let message = "query parameters are not allowed on a change; put options in the JSON body";
             return Err(HttpError::invalid(message));
         }
 
@@ -112,7 +113,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
         let principal = Principal::from_extensions(&parts.extensions)?;
         let default_actor = match parts.headers.get(FROM) {
             Some(from) => String::from_utf8_lossy(from.as_bytes()).into_owned(),
-            // The address of a proxy says nothing about its user.
+            // A proxy's address doesn't identify the user behind it.
             None if client.is_user => String::new(),
             None => format!("HTTP client at {}", client.address.ip()),
         };
@@ -141,7 +142,8 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
     }
 }
 
-/// A page of another site can send other content types without asking the server first.
+/// Requires a JSON content type to prevent CSRF. Browsers can send some other types cross-origin
+/// without a preflight request.
 fn require_json(parts: &Parts) -> Result<(), HttpError> {
     let content_type = parts
         .headers
@@ -150,26 +152,28 @@ fn require_json(parts: &Parts) -> Result<(), HttpError> {
     if content_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json")) {
         return Ok(());
     }
-    let message = "a change needs the header Content-Type: application/json; with curl, use --json";
+    let message = "Content-Type must be application/json; with curl, use --json";
     Err(HttpError::invalid(message).with_http_status(StatusCode::UNSUPPORTED_MEDIA_TYPE))
 }
 
-/// An empty body is refused: in a script, it usually comes from a command that has failed.
+/// Parses a JSON object. An empty body is rejected because it usually means that an earlier command
+/// in a script failed.
 fn object(bytes: &[u8]) -> Result<Map<String, Value>, HttpError> {
     let fields = serde_json::from_slice(bytes).map_err(|error| {
         HttpError::invalid(format!(
-            "the body must be a JSON object, at least {{}}: {error}"
+            "request body must be a JSON object (use {{}} for no options): {error}"
         ))
     })?;
     reject_null(&fields)?;
     Ok(fields)
 }
 
-/// jq writes null for a missing value. To ignore it could widen a change, or drop its condition.
+/// Rejects nulls, which jq emits for missing values. Ignoring one could broaden a change or drop
+/// its precondition.
 fn reject_null(fields: &Map<String, Value>) -> Result<(), HttpError> {
     fields.iter().try_for_each(|(name, value)| match value {
         Value::Null => Err(HttpError::invalid(format!(
-            "{name:?} is null; give it a value, or leave it out"
+            "{name:?} is null; set a value or omit the field"
         ))),
         Value::Object(inner) => reject_null(inner),
         _ => Ok(()),
@@ -181,7 +185,7 @@ fn deserialize_fields<T: DeserializeOwned>(fields: Map<String, Value>) -> Result
     parsed.map_err(|error| HttpError::invalid(error.to_string()))
 }
 
-/// Converts the value of a field whose name ends in `_ms`.
+/// Converts an `_ms` field to a Protobuf duration.
 pub(super) fn millis(value: Option<u64>) -> Option<prost_types::Duration> {
     value.map(|millis| convert::duration(Duration::from_millis(millis)))
 }

@@ -1,4 +1,4 @@
-//! `/metrics`, for Prometheus. docs/reference/metrics.md lists them.
+//! The Prometheus `/metrics` endpoint. See docs/reference/metrics.md for the full list.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -21,14 +21,14 @@ mod services;
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The sources of the metrics.
+/// State for the `/metrics` handler.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
     pub(crate) components: Components,
     pub(crate) dropped_log_lines: Arc<AtomicU64>,
 }
 
-/// Serves `/metrics`. It asks no other replica, so it also responds at once when they hang.
+/// Serves `/metrics` from local state only, so that unresponsive peers can't delay a scrape.
 pub(super) async fn get(State(metrics): State<Metrics>, headers: HeaderMap) -> impl IntoResponse {
     let mut registry = Registry::default();
     process::register(&mut registry, metrics.components.cluster.started.elapsed());
@@ -41,7 +41,7 @@ pub(super) async fn get(State(metrics): State<Metrics>, headers: HeaderMap) -> i
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     let is_open_metrics = accepted.is_some_and(|types| types.contains("openmetrics-text"));
     let mut encoded = String::new();
-    // Writing to a string does not fail.
+    // Writing to a `String` can't fail.
     let (content_type, _) = long_work::run(true, || {
         if is_open_metrics {
             (OPEN_METRICS, text::encode(&mut encoded, &registry))
@@ -55,7 +55,7 @@ pub(super) async fn get(State(metrics): State<Metrics>, headers: HeaderMap) -> i
     ([(CONTENT_TYPE, content_type)], encoded)
 }
 
-/// The name of an enum value, as in JSON.
+/// Converts a Protobuf enum name to a label value that matches its JSON form.
 pub(super) fn label(name: &str, prefix: &str) -> String {
     name.trim_start_matches(prefix).to_ascii_lowercase()
 }

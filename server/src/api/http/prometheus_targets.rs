@@ -1,4 +1,4 @@
-//! The instances as targets for the HTTP service discovery of Prometheus (`http_sd`).
+//! Exposes instances as targets for Prometheus HTTP service discovery (`http_sd`).
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,8 @@ struct TargetGroup<'a> {
     labels: BTreeMap<String, String>,
 }
 
-/// After an error Prometheus keeps its targets. So a list that may be incomplete is an error.
+/// Lists scrape targets. Fails rather than return a possibly incomplete list, because Prometheus
+/// keeps its existing targets after an error.
 pub(crate) async fn get(
     State(components): State<Components>,
     Query(query): Query<TargetsQuery>,
@@ -49,7 +50,7 @@ pub(crate) async fn get(
     components.cluster.require_serving()?;
     components.cluster.require_settled()?;
     if components.cluster.possibly_stale() {
-        let message = "this replica has no leader, so its list may be old; use another replica";
+        let message = "replica has no leader, so its targets may be stale; try another replica";
         return Err(Status::unavailable(message).into());
     }
 
@@ -71,7 +72,7 @@ pub(crate) async fn get(
 impl Serialize for Targets<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0.iter().flat_map(|service| {
-            // The Prometheus of the other region scrapes the remote instances.
+            // Remote instances are scraped by their own region's Prometheus.
             let local = service
                 .instances()
                 .filter(|instance| !instance.group().is_remote());

@@ -1,4 +1,4 @@
-//! The routes that read services and the cluster.
+//! Read-only handlers for services and the cluster.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use crate::{convert, long_work};
 
 const WAIT_MS_MAX: u64 = 3_600_000;
 
-/// A response with more services or instances takes milliseconds to encode.
+/// The number of services or instances above which encoding a response takes milliseconds.
 const LARGE_RESPONSE_THRESHOLD: usize = 200;
 
 pub(super) type JsonResult<T> = Result<Json<T>, HttpError>;
@@ -139,7 +139,7 @@ pub(super) fn page_size(limit: Option<u32>, default: u32, max: u32) -> Result<us
     match limit.unwrap_or(default) {
         limit if (1..=max).contains(&limit) => Ok(limit as usize),
         limit => Err(HttpError::invalid(format!(
-            "limit {limit} must be 1 to {max}"
+            "limit must be between 1 and {max}, got {limit}"
         ))),
     }
 }
@@ -209,7 +209,7 @@ pub(crate) async fn load(
     let after = match query.after {
         Some(after) => humantime::parse_rfc3339(&after).map_err(|_| {
             HttpError::invalid(format!(
-                "after {after:?} must be a time such as 2026-01-31T03:00:00Z"
+                "after must be an RFC 3339 timestamp such as 2026-01-31T03:00:00Z, got {after:?}"
             ))
         })?,
         None => SystemTime::UNIX_EPOCH,
@@ -230,7 +230,7 @@ pub(crate) async fn timeline(
     Ok(Json(components.monitor.timeline.for_service(&service)))
 }
 
-/// Without `wait_ms`, returns the acks as they are. With it, fails unless they become complete.
+/// Returns the current ack progress. With `wait_ms`, waits for all callers and fails on timeout.
 pub(crate) async fn acks(
     State(components): State<Components>,
     Service(service): Service,
@@ -238,7 +238,7 @@ pub(crate) async fn acks(
     extensions: Extensions,
 ) -> JsonResult<AcksResponse> {
     if let Some(wait_ms) = query.wait_ms.filter(|wait_ms| *wait_ms > WAIT_MS_MAX) {
-        let message = format!("wait_ms {wait_ms} must be at most {WAIT_MS_MAX}");
+        let message = format!("wait_ms must be at most {WAIT_MS_MAX}, got {wait_ms}");
         return Err(HttpError::invalid(message));
     }
     let deadline = query
@@ -246,7 +246,7 @@ pub(crate) async fn acks(
         .map(|wait_ms| Instant::now() + Duration::from_millis(wait_ms));
 
     if query.revision.is_none() {
-        // The change may have been sent to another replica.
+        // Catch up first, in case the latest change was made through another replica.
         components.monitor.get_revision().await?;
     }
     components.cluster.require_caught_up()?;
@@ -262,7 +262,7 @@ pub(crate) async fn acks(
     );
     let ended = || {
         Err(Status::unavailable(
-            "the replica is stopping; use another one",
+            "replica is shutting down; try another replica",
         ))
     };
 
@@ -280,13 +280,13 @@ pub(crate) async fn acks(
 
 fn incomplete(acks: &AcksResponse, revision: u64) -> Status {
     let counts = format!(
-        "{} of {} callers confirmed revision {revision} in time",
+        "timed out: {} of {} callers confirmed revision {revision}",
         acks.confirmed, acks.callers
     );
     Status::deadline_exceeded([&[counts], acks.warnings.as_slice()].concat().join("; "))
 }
 
-/// A mistyped name must not look like a service without calls.
+/// Fails if the service doesn't exist, so that a typo doesn't look like an idle service.
 fn require_service(components: &Components, service: &ServiceName) -> Result<(), Status> {
     components.cluster.require_caught_up()?;
     let registry = components.cluster.raft.registry();

@@ -1,4 +1,4 @@
-//! The routes that start, steer and read rollouts.
+//! Handlers that start, control and inspect rollouts.
 
 use std::collections::BTreeMap;
 
@@ -169,7 +169,7 @@ async fn update<T>(
         checked_step,
     } = conditions(change.body);
 
-    // An empty name would check nothing.
+    // Validate the name here, because an empty string would silently disable the precondition.
     let group = group
         .map(|group| GroupName::parse(&group))
         .transpose()

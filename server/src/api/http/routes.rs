@@ -1,5 +1,5 @@
-//! Builds the routers of the main port and of the HTTP port, with the checks and the headers that
-//! all routes share. The routes themselves are in `api/methods.rs`.
+//! Builds the routers for the main and HTTP ports, with their shared middleware. The routes
+//! themselves are listed in `api/methods.rs`.
 
 use std::sync::Arc;
 
@@ -22,7 +22,8 @@ use crate::api::http::{same_origin, server};
 use crate::config::console::ConsoleSettings;
 use crate::net::admission::http_error::HttpError;
 
-/// Allows no inline script or style, no other host, and no HTML from strings.
+/// A Content Security Policy that blocks inline scripts and styles, other origins, and building
+/// HTML from strings.
 const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'self'; \
     frame-ancestors 'none'; require-trusted-types-for 'script'";
@@ -41,7 +42,7 @@ pub(crate) async fn openapi() -> impl IntoResponse {
     )
 }
 
-/// The API and the console. Both the main port and the HTTP port serve them.
+/// Builds the router for the API and console, which both ports serve.
 pub(crate) fn api(
     routes: Router<ApiState>,
     components: Components,
@@ -56,18 +57,19 @@ pub(crate) fn api(
         })
 }
 
-/// The HTTP routes of the main port. It refers clients to the HTTP port for these `paths`.
+/// Builds the main port's router. Requests for `paths` get a 404 that points to the HTTP port.
 pub(crate) fn main_port(api: Router, paths: impl Iterator<Item = &'static str>) -> Router {
     let wrong_port = async || {
-        let message = "only the port of `trimtab serve --http` has this path";
+        let message = "this path is only served on the HTTP port; see `trimtab serve --http`";
         HttpError::from(Status::not_found(message))
     };
     paths.fold(api, |routes, path| routes.route(path, get(wrong_port)))
 }
 
-/// All routes of the HTTP port but `/livez`. `hosts` are the names that browsers may use.
+/// Builds the HTTP port's router, excluding `/livez`. `hosts` lists the allowed `Host` names.
 pub(crate) fn http_port(api: Router, metrics: Metrics, hosts: Vec<String>) -> Router {
-    // Probes and scrapes use any name, and a refusal would cause a restart or hide an outage.
+    // Exempt probes and scrapes from the host check. They can use any name, and rejecting them
+    // would trigger a restart or hide an outage.
     api.route_layer(from_fn_with_state(Arc::<[String]>::from(hosts), check_host))
         .route(
             "/readyz",
@@ -89,7 +91,7 @@ async fn check_host(
     Ok(next.run(request).await)
 }
 
-/// Checks the origin of a request, and adds the headers that all responses have.
+/// Rejects cross-origin requests and adds the common response headers.
 async fn guard(
     State(components): State<Components>,
     request: Request,

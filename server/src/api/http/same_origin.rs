@@ -1,6 +1,6 @@
-//! Keeps the pages of other sites from sending requests through the browser of an operator.
+//! Protects against cross-site request forgery and DNS rebinding.
 //!
-//! `trimtab console` makes the same checks.
+//! `trimtab console` uses the same checks.
 
 use std::net::IpAddr;
 
@@ -12,20 +12,19 @@ use http::{HeaderValue, Request};
 #[derive(Debug, thiserror::Error)]
 pub enum CrossOrigin {
     /// The `Host` header isn't an accepted name.
-    #[error("the host {0:?} is not accepted; use an IP address")]
+    #[error("host {0:?} is not allowed; use an IP address")]
     Host(HeaderValue),
     /// The `Origin` header doesn't match the host.
-    #[error("requests from pages of {0:?} are refused")]
+    #[error("cross-origin requests from {0:?} are not allowed")]
     Origin(HeaderValue),
 }
 
-/// Refuses a host name that another site could resolve to this address (DNS rebinding). IP
-/// addresses and `localhost` are always accepted.
+/// Validates the `Host` header to prevent DNS rebinding.
 ///
 /// # Errors
-/// The reason, for the client.
+/// Returns [`CrossOrigin::Host`] unless the host is an IP address, `localhost` or in `accepted`.
 pub fn check_host<B>(request: &Request<B>, accepted: &[String]) -> Result<(), CrossOrigin> {
-    // Browsers always send it.
+    // Browsers always send `Host`, so a request without it can't be a rebinding attack.
     let Some(header) = request.headers().get(HOST) else {
         return Ok(());
     };
@@ -40,10 +39,10 @@ pub fn check_host<B>(request: &Request<B>, accepted: &[String]) -> Result<(), Cr
     Err(CrossOrigin::Host(header.clone()))
 }
 
-/// Refuses a request that a page of another origin has sent.
+/// Rejects cross-origin requests.
 ///
 /// # Errors
-/// The reason, for the client.
+/// Returns [`CrossOrigin::Origin`] if the `Origin` header is present and doesn't match the host.
 pub fn check_origin<B>(request: &Request<B>) -> Result<(), CrossOrigin> {
     let Some(origin) = request.headers().get(ORIGIN) else {
         return Ok(());
@@ -59,7 +58,7 @@ pub fn check_origin<B>(request: &Request<B>) -> Result<(), CrossOrigin> {
         .map(HeaderValue::as_bytes)
         .or(authority);
 
-    // A proxy in front of the port may add TLS, so the schemes can differ.
+    // Accept either scheme, because a reverse proxy may terminate TLS.
     let origin_host = |scheme: &str| origin.as_bytes().strip_prefix(scheme.as_bytes());
     match origin_host("http://").or(origin_host("https://")) {
         Some(origin) if Some(origin) == host => Ok(()),

@@ -1,5 +1,5 @@
-//! The HTTP port. It answers probes from the start of the replica, and all else when it is a
-//! member.
+//! The HTTP port's server. Probes are served from startup, and everything else once the replica has
+//! joined a cluster.
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,10 +26,10 @@ use crate::net::listener::Acceptor;
 use crate::net::port::Port;
 use crate::tasks::propagate_panic;
 
-/// A stopping replica waits for open requests at most this time.
+/// How long shutdown waits for in-flight requests.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The port is closed when this is dropped.
+/// A running HTTP server. Dropping it closes the port.
 #[derive(Debug)]
 pub(crate) struct HttpServer {
     address: SocketAddr,
@@ -73,7 +73,7 @@ impl HttpServer {
         self.address
     }
 
-    /// Serves these routes too, until the replica stops.
+    /// Installs the remaining routes and serves until the replica shuts down.
     pub(crate) async fn serve(mut self, routes: Router) {
         self.routes.get_or_init(|| routes);
         if let Some(result) = self.stop.run_until_cancelled(&mut self.task).await {
@@ -90,14 +90,14 @@ async fn forward(
 ) -> Result<Response, HttpError> {
     let routes = routes.get().ok_or_else(|| {
         Status::unavailable(
-            "this replica is no member of a cluster yet; its log says what it waits for",
+            "replica has not joined a cluster yet; check its logs for the cause",
         )
     })?;
     let Ok(response) = routes.clone().oneshot(request).await;
     Ok(response)
 }
 
-/// `/readyz`. It does not need a quorum, because reads continue without one.
+/// Serves `/readyz`. Readiness doesn't require a quorum, because reads work without one.
 pub(super) async fn readiness(
     State(components): State<Components>,
 ) -> Result<&'static str, HttpError> {

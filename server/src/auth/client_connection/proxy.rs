@@ -1,4 +1,4 @@
-//! The user for which a trusted proxy sends a request.
+//! Identifies the user behind a request from a trusted proxy.
 
 use http::HeaderMap;
 use trimtab_tls::Certificate;
@@ -7,15 +7,16 @@ use super::ClientConnection;
 use crate::auth::access::Subject;
 
 const USER_HEADER: &str = "trimtab-user";
-/// Commas separate the groups.
+/// Header containing the user's groups, separated by commas.
 const GROUPS_HEADER: &str = "trimtab-groups";
 
-/// The longest e-mail address.
+/// The maximum length of an email address.
 const USER_BYTES_MAX: usize = 254;
 
 impl ClientConnection {
-    /// The user of an HTTP request, with the identity `user/NAME via PROXY`. `None` if this client
-    /// is no proxy, or names no valid user.
+    /// Returns the user behind a proxied HTTP request, with the identity `user/NAME via PROXY`.
+    ///
+    /// Returns `None` if this client isn't a proxy, or if the user header is missing or invalid.
     pub(crate) fn user(&self, headers: &HeaderMap) -> Option<ClientConnection> {
         let roles = self.user_roles.as_ref()?;
         let proxy = self.certificate.as_ref()?;
@@ -45,7 +46,8 @@ impl ClientConnection {
     }
 }
 
-/// A repeated header is refused, because the browser may have forged one of the values.
+/// Returns a header's value if it occurs exactly once. With duplicates, one of the values could
+/// have been forged by the browser.
 fn single_value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?;

@@ -1,4 +1,4 @@
-//! Tests how the answers of several replicas are merged.
+//! Tests for merging responses from multiple replicas.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ fn moved_caller_counts_once_with_its_newest_ack() {
 }
 
 #[test]
-fn process_without_the_secret_of_a_caller_cannot_acknowledge_for_it() {
+fn acking_for_a_caller_requires_its_secret() {
     let mut cluster = ClusterAcks::default();
     for (secret, revision) in [(1, 7), (2, 9)] {
         let callers = ConnectedCallers::default();
@@ -64,7 +64,7 @@ fn process_without_the_secret_of_a_caller_cannot_acknowledge_for_it() {
 }
 
 #[test]
-fn calls_in_flight_of_caller_that_moved_count_once() {
+fn in_flight_requests_are_deduplicated_across_replicas() {
     let mut cluster = ClusterAcks::default();
     assert!(cluster.is_idle(&catalog(), &v1()));
     for (caller_id, requests) in [("w1", 3), ("w2", 1), ("w1", 2)] {
@@ -90,7 +90,7 @@ fn group_is_not_idle_while_a_caller_has_reported_nothing_yet() {
 }
 
 #[test]
-fn callers_of_a_replica_unknown_here_are_waited_for() {
+fn waits_for_callers_on_a_newly_added_replica() {
     let mut cluster = ClusterAcks::default();
     let response = AcksResponse {
         members: vec![3],
@@ -104,7 +104,7 @@ fn callers_of_a_replica_unknown_here_are_waited_for() {
 }
 
 #[test]
-fn replica_that_does_not_answer_is_a_reason_to_wait_at_first_and_a_warning_later() {
+fn unresponsive_replica_blocks_at_first_then_only_warns() {
     for (age, is_complete) in [(Duration::ZERO, false), (CLIENT_RECONNECT_WINDOW, true)] {
         let mut cluster = ClusterAcks::default();
         cluster.add_outage(outage(ReplicaId(3), age));
@@ -115,12 +115,12 @@ fn replica_that_does_not_answer_is_a_reason_to_wait_at_first_and_a_warning_later
             .chain(acks.reasons_to_wait.clone())
             .collect();
         assert_eq!(reported.len(), 1);
-        assert!(reported[0].starts_with("replica 3 does not answer"));
+        assert!(reported[0].starts_with("replica 3 is not responding"));
     }
 }
 
 #[test]
-fn outage_that_only_another_replica_sees_is_no_reason_to_wait() {
+fn outage_seen_only_by_a_peer_does_not_block() {
     let mut cluster = ClusterAcks::default();
     let response = AcksResponse {
         losses: vec![(&outage(ReplicaId(3), Duration::ZERO)).into()],

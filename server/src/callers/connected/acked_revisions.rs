@@ -1,4 +1,4 @@
-//! The acknowledged revisions of each service, kept up to date with each ack.
+//! An index of each service's callers by acknowledged revision.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -6,20 +6,21 @@ use trimtab_registry::name::ServiceName;
 
 use crate::callers::connected::ConnectionId;
 
-/// The callers of one service.
+/// Caller counts for one service.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct CallerCount {
     pub callers: usize,
     pub confirmed: usize,
-    /// The callers that reject updates.
+    /// How many callers are rejecting updates.
     pub rejecting: usize,
-    /// The lowest revision that a caller behind has confirmed, by the seconds within which such
-    /// callers confirm a change.
+    /// The lowest revision acknowledged by a lagging caller, keyed by how many seconds that kind of
+    /// caller may take to ack.
     pub lowest_behind: BTreeMap<u32, u64>,
 }
 
 impl CallerCount {
-    /// Records a caller that is behind. One that has confirmed nothing is only new.
+    /// Records a lagging caller. Callers that have never acked are new rather than lagging, and are
+    /// ignored.
     pub(crate) fn add_lagging(&mut self, confirms_within_seconds: u32, confirmed: u64) {
         if confirmed > 0 {
             let lowest = self
@@ -31,17 +32,17 @@ impl CallerCount {
     }
 }
 
-/// The callers of each service by their acknowledged revision, the lowest first.
+/// Each service's callers, in ascending order of acknowledged revision.
 #[derive(Debug, Default)]
 pub(crate) struct AckedRevisions(HashMap<ServiceName, BTreeSet<(u64, ConnectionId)>>);
 
 impl AckedRevisions {
-    /// The lowest acknowledged revision of a service; `None` without callers.
+    /// Returns a service's lowest acknowledged revision, or `None` if it has no callers.
     pub(crate) fn lowest(&self, service: &ServiceName) -> Option<u64> {
         lowest(self.0.get(service)?)
     }
 
-    /// The callers of a service with their revisions, the lowest first.
+    /// Iterates over a service's callers in ascending revision order.
     pub(crate) fn callers(
         &self,
         service: &ServiceName,
@@ -49,7 +50,7 @@ impl AckedRevisions {
         self.0.get(service).into_iter().flatten().copied()
     }
 
-    /// Number of callers, and of those that confirmed `revision`.
+    /// Counts a service's callers and how many have acknowledged `revision`.
     pub(crate) fn count(&self, service: &ServiceName, revision: u64) -> CallerCount {
         let callers = self.0.get(service).map_or(0, BTreeSet::len);
         let lagging = self
@@ -79,7 +80,7 @@ impl AckedRevisions {
         }
     }
 
-    /// Moves a caller to a higher revision. Returns whether the lowest one changed.
+    /// Advances a caller's revision. Returns whether the service's lowest revision changed.
     pub(crate) fn advance(
         &mut self,
         service: &ServiceName,

@@ -1,4 +1,4 @@
-//! Calls in flight, as callers report them.
+//! Tracks the in-flight requests that callers report.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -10,19 +10,19 @@ use crate::callers::connected::{Caller, ConnectedCallers, ConnectionId, NAMED_MA
 use crate::callers::kind::CallerKind;
 use crate::sparse_map;
 
-/// The calls in flight of one caller, by group. Groups without calls in flight are left out.
+/// One caller's in-flight request counts by group, omitting zeros.
 pub type RequestsByGroup = HashMap<(ServiceName, GroupName), u64>;
 
-/// The caller id of the calls that [`ConnectedCallers::set_long_requests`] got. No real caller has it.
+/// The reserved caller ID for requests recorded by [`ConnectedCallers::set_long_requests`].
 pub const LONG_REQUESTS_ID: &str = "long calls";
 
-/// How long exported long calls count. Envoy exports each second, so this allows for one lost
-/// export.
+/// How long a long-running request count stays valid. Envoy exports every second, so this tolerates
+/// one missed export.
 const LONG_REQUESTS_TTL: Duration = Duration::from_secs(3);
 
 impl ConnectedCallers {
-    /// A caller opened a stream of load reports. This stream does not count as a caller, because
-    /// the other stream of the same caller already does.
+    /// Registers a load report stream. It doesn't count as a caller, because the caller's xDS
+    /// stream already does.
     pub fn connect_reporter(&self, caller_id: String, name: String) -> ConnectionId {
         let mut table = self.lock();
         let connection = table.next_connection();
@@ -31,8 +31,8 @@ impl ConnectedCallers {
         connection
     }
 
-    /// Sets the calls in flight of a caller to some groups. Each group must exist, unless its
-    /// number is 0.
+    /// Updates a caller's in-flight counts for the given groups. Groups with a nonzero count must
+    /// exist.
     pub fn set_in_flight(
         &self,
         connection: ConnectionId,
@@ -60,7 +60,7 @@ impl ConnectedCallers {
         sparse_map::shrink(&mut caller.in_flight);
     }
 
-    /// Replaces the calls in flight of an xDS client.
+    /// Replaces all of an xDS client's in-flight counts.
     pub fn replace_in_flight(&self, connection: ConnectionId, requests: RequestsByGroup) {
         let table = &mut *self.lock();
         if let Some(reporter) = table.reporters.get_mut(&connection) {
@@ -73,8 +73,10 @@ impl ConnectedCallers {
         }
     }
 
-    /// Records the calls that were open at an Envoy for a second or more. The load reports of an
-    /// Envoy miss the calls to a cluster or an endpoint that it has replaced.
+    /// Records Envoy requests that have been in flight for at least a second.
+    ///
+    /// These supplement Envoy's load reports, which omit requests to a cluster or endpoint that has
+    /// since been replaced.
     pub fn set_long_requests(&self, now: Duration, requests: RequestsByGroup) {
         let services = &mut self.lock().long_requests;
         services.retain(|_, groups| {
@@ -90,9 +92,10 @@ impl ConnectedCallers {
         }
     }
 
-    /// Calls in flight to the groups of a service, by caller. A caller whose stream broke counts
-    /// for [`RECONNECT_GRACE`](super::RECONNECT_GRACE), so an id may occur twice. Beyond `NAMED_MAX`
-    /// entries, each group has one entry without an id for all other callers.
+    /// Returns a service's in-flight requests by caller and group.
+    ///
+    /// Broken streams are included for [`RECONNECT_GRACE`](super::RECONNECT_GRACE), so a caller may
+    /// appear twice. Entries beyond `NAMED_MAX` are summed into one anonymous entry per group.
     pub fn in_flight(&self, now: Duration, service: &ServiceName) -> Vec<RequestsInFlight> {
         let mut table = self.lock();
         table.prune_broken(now);
@@ -144,7 +147,7 @@ mod tests {
     use crate::callers::connected::RECONNECT_GRACE;
 
     #[test]
-    fn calls_in_flight_of_broken_stream_count_until_caller_must_be_back() {
+    fn in_flight_requests_count_during_reconnect_grace() {
         let callers = ConnectedCallers::default();
         let catalog = ServiceName::parse("catalog").expect("valid");
         let v1 = GroupName::parse("v1").expect("valid");
@@ -161,7 +164,7 @@ mod tests {
         let third_party = callers.connect_reporter(text("edge#1"), text("edge"));
         let by_group = RequestsByGroup::from([(group, 2)]);
         callers.replace_in_flight(third_party, by_group);
-        assert_eq!(callers.count(), 1, "the reports are no watch of their own");
+        assert_eq!(callers.count(), 1, "a report stream isn't a separate caller");
         let both = [(text("w1"), 3), (text("edge#1"), 2)];
         assert_eq!(requests(Duration::ZERO), both);
         callers.replace_in_flight(third_party, RequestsByGroup::new());
@@ -174,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn group_without_calls_in_flight_is_not_listed() {
+    fn idle_group_is_omitted() {
         let callers = ConnectedCallers::default();
         let catalog = ServiceName::parse("catalog").expect("valid");
         let group = |name| (catalog.clone(), GroupName::parse(name).expect("valid"));
@@ -189,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_of_very_many_callers_are_added_up() {
+    fn callers_beyond_the_limit_are_aggregated() {
         let callers = ConnectedCallers::default();
         let catalog = ServiceName::parse("catalog").expect("valid");
         let group = (catalog.clone(), GroupName::parse("v1").expect("valid"));

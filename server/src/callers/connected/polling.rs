@@ -1,4 +1,4 @@
-//! Adds the callers that poll to those with a stream. Their adapter infers their acks.
+//! Support for callers that poll instead of streaming. Their adapter infers their acks.
 
 use std::fmt::Debug;
 use std::net::IpAddr;
@@ -11,38 +11,38 @@ use super::acked_revisions::CallerCount;
 use super::{ConnectedCallers, NAMED_MAX, process_key};
 use crate::callers::kind::CallerKind;
 
-/// The callers of one adapter that have no stream.
+/// An adapter's polling callers.
 pub trait PollingCallers: Debug + Send + Sync {
     fn kind(&self) -> &CallerKind;
 
-    /// The number of its callers, of all services.
+    /// Returns the total number of callers across all services.
     fn count(&self) -> usize;
 
-    /// Calls `visit` for each caller of a service. That must not use [`ConnectedCallers`].
+    /// Calls `visit` for each of a service's callers. `visit` must not call into
+    /// [`ConnectedCallers`].
     fn for_each(&self, service: &ServiceName, visit: &mut dyn FnMut(PolledAck<'_>));
 }
 
-/// What an adapter has concluded from the requests of one caller.
+/// An ack inferred from a caller's polling requests.
 #[derive(Debug)]
 pub struct PolledAck<'a> {
-    /// Tells callers with the same name apart.
+    /// Distinguishes callers with the same name.
     pub number: u64,
     pub name: &'a str,
     pub host: Option<IpAddr>,
-    /// The caller uses no route that is older than this revision.
+    /// The oldest revision that the caller could still be using.
     pub revision: u64,
-    /// Why it takes no updates. `None` if it does.
+    /// Why the caller isn't accepting updates, if it isn't.
     pub nack_message: Option<&'static str>,
 }
 
 impl ConnectedCallers {
-    /// Adds the callers of an adapter, for as long as this replica runs.
+    /// Registers an adapter's polling callers for the lifetime of the replica.
     pub fn add_polling(&self, callers: Arc<dyn PollingCallers>) {
         self.polling.write().push(callers);
     }
 
-    /// Sets the number of callers that poll a service, for which commands wait if this replica is
-    /// lost.
+    /// Sets how many callers poll a service, so that commands wait for them if this replica fails.
     pub fn set_polling_count(&self, service: &ServiceName, kind: &CallerKind, count: u32) {
         let mut table = self.lock();
         if table.counts.get(service, &kind.origin) != count {
@@ -51,8 +51,8 @@ impl ConnectedCallers {
         }
     }
 
-    /// The most seconds within which a caller that polls confirms a change. `None` if no adapter
-    /// has such callers.
+    /// Returns the longest that any polling caller takes to pick up a change, or `None` if no
+    /// polling adapter is registered.
     pub fn polling_ack_window_seconds(&self) -> Option<u32> {
         let adapters = self.polling.read();
         let profiles = adapters.iter().filter_map(|callers| callers.kind().profile);

@@ -1,4 +1,4 @@
-//! Tests which callers count, and which revisions they have.
+//! Tests for caller counting and ack tracking.
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn at(seconds: u64) -> Duration {
 }
 
 #[test]
-fn caller_stats_once_after_reconnects_and_its_revision_never_decreases() {
+fn reconnected_caller_counts_once_with_its_highest_revision() {
     let callers = ConnectedCallers::default();
     let catalog = service("catalog");
     let old = callers.connect("w1".to_owned(), "web".to_owned(), CallerKind::client());
@@ -71,7 +71,7 @@ fn caller_that_leaves_a_replica_without_a_leader_counts_for_8_seconds() {
 }
 
 #[test]
-fn refusal_is_reported_until_a_newer_revision_is_acknowledged() {
+fn nack_is_reported_until_a_newer_revision_is_acknowledged() {
     let callers = ConnectedCallers::default();
     let catalog = service("catalog");
     let kind = CallerKind {

@@ -1,4 +1,4 @@
-//! Tests how long commands wait for lost callers. This replica has the id 1.
+//! Tests how long commands wait for lost callers, from replica 1's point of view.
 
 use trimtab_registry::name::ServiceName;
 
@@ -31,7 +31,7 @@ fn running(run: u64, clients: u32, xds: u32) -> PollResult {
     PollResult::Running { run, counts }
 }
 
-/// A poll with these answers of replica 1 and 2. Only replica 1 is in the quorum.
+/// Applies poll results for replicas 1 and 2, with only replica 1 in the quorum.
 fn poll(lost: &mut LostCallers, now: u64, local: PollResult, other: PollResult) {
     lost.update(
         at(now),
@@ -40,12 +40,12 @@ fn poll(lost: &mut LostCallers, now: u64, local: PollResult, other: PollResult) 
     );
 }
 
-/// Replica 1 has one caller of each kind, and replica 2 has two. Then replica 2 gives this answer
-/// at 10 s.
+/// Starts with one caller of each kind on replica 1 and two on replica 2, then applies `result` for
+/// replica 2 at 10 seconds.
 fn after(result: PollResult) -> LostCallers {
     let mut lost = LostCallers::new(ReplicaId(1));
     poll(&mut lost, 9, running(1, 1, 1), running(2, 2, 2));
-    assert!(acks(&lost, 9, counts(0, 0)).complete(), "none is lost");
+    assert!(acks(&lost, 9, counts(0, 0)).complete(), "no callers lost yet");
     poll(&mut lost, 10, running(1, 1, 1), result);
     lost
 }
@@ -68,13 +68,13 @@ fn acks(lost: &LostCallers, now: u64, connected: CallerCounts) -> Acks {
     acks_by(ReconnectCheck::ByCount, lost, now, connected)
 }
 
-/// The first second from `now` on at which no caller is missing, if `connected` stays as it is.
+/// Returns the first second, from `now`, at which the wait ends if `connected` doesn't change.
 fn complete_at(lost: &LostCallers, now: u64, connected: CallerCounts) -> Option<u64> {
     (now..now + 1_000).find(|now| acks(lost, *now, connected.clone()).complete())
 }
 
 #[test]
-fn callers_with_the_client_crate_get_eight_seconds_whatever_their_number() {
+fn client_crate_callers_get_eight_seconds_regardless_of_count() {
     for result in [
         PollResult::Stopped,
         PollResult::Unresponsive,
@@ -91,8 +91,8 @@ fn callers_with_the_client_crate_get_eight_seconds_whatever_their_number() {
 fn xds_callers_of_a_stopped_replica_get_150_seconds() {
     let lost = after(PollResult::Stopped);
     assert_eq!(complete_at(&lost, 10, counts(3, 2)), Some(160));
-    let reason_to_wait = "replica 2 has stopped or restarted. Not connected again: 1 × \"shop (gRPC Go 1.80)\". \
-                 They may use an older route for at most 132 s more";
+    let reason_to_wait = "replica 2 has stopped or restarted; its callers may use an older route for up to 132s \
+         more. Not yet reconnected: 1 × \"shop (gRPC Go 1.80)\"";
     assert_eq!(
         acks(&lost, 28, counts(3, 2)).reasons_to_wait,
         [reason_to_wait]
@@ -100,23 +100,23 @@ fn xds_callers_of_a_stopped_replica_get_150_seconds() {
 }
 
 #[test]
-fn xds_callers_of_a_hung_replica_are_waited_for_until_grpc_has_left_it() {
+fn waits_for_xds_callers_to_leave_a_hung_replica() {
     let mut lost = after(PollResult::Unresponsive);
     for now in 11..=360 {
         poll(&mut lost, now, running(1, 3, 1), PollResult::Unresponsive);
         let acks = acks(&lost, now, counts(3, 1));
         assert_eq!((acks.complete(), acks.absent), (false, 2), "at {now} s");
-        assert!(acks.reasons_to_wait[0].ends_with("kill the process of replica 2"));
+        assert!(acks.reasons_to_wait[0].ends_with("kill replica 2 to make them reconnect"));
     }
     assert_eq!(complete_at(&lost, 360, counts(3, 1)), Some(430));
     assert_eq!(complete_at(&lost, 360, counts(3, 3)), Some(360));
 }
 
 #[test]
-fn kill_of_a_hung_replica_ends_the_long_wait() {
+fn killing_a_hung_replica_shortens_the_wait() {
     let mut lost = after(PollResult::Unresponsive);
     poll(&mut lost, 30, running(1, 3, 1), PollResult::Stopped);
-    // Its machine is turned off later.
+    // The replica's host is then powered off.
     poll(&mut lost, 31, running(1, 3, 1), PollResult::Unresponsive);
     assert!(!acks(&lost, 31, counts(3, 1)).reasons_to_wait[0].contains("kill"));
     assert_eq!(complete_at(&lost, 31, counts(3, 1)), Some(180));
@@ -124,7 +124,7 @@ fn kill_of_a_hung_replica_ends_the_long_wait() {
 }
 
 #[test]
-fn removal_of_a_hung_replica_does_not_end_it() {
+fn removing_a_hung_replica_does_not_shorten_the_wait() {
     let mut lost = after(PollResult::Unresponsive);
     lost.update(
         at(30),
@@ -135,14 +135,14 @@ fn removal_of_a_hung_replica_does_not_end_it() {
 }
 
 #[test]
-fn replica_that_wakes_up_has_lost_nothing() {
+fn recovered_replica_leaves_no_loss() {
     let mut lost = after(PollResult::Unresponsive);
     poll(&mut lost, 12, running(1, 1, 1), running(2, 2, 2));
     assert_eq!(lost.losses(at(12)), []);
 }
 
 #[test]
-fn teardown_does_not_take_new_xds_callers_for_lost_ones() {
+fn teardown_does_not_mistake_new_xds_callers_for_lost_ones() {
     for (result, end) in [(PollResult::Stopped, 160), (PollResult::Unresponsive, 430)] {
         let lost = after(result);
         let is_complete =
@@ -152,7 +152,7 @@ fn teardown_does_not_take_new_xds_callers_for_lost_ones() {
 }
 
 #[test]
-fn time_does_not_run_while_the_replica_is_in_the_quorum_or_there_is_none() {
+fn timer_resets_while_replica_is_in_quorum_or_quorum_is_lost() {
     for quorum in [BTreeSet::from([1, 2].map(ReplicaId)), BTreeSet::new()] {
         let mut lost = after(PollResult::Unresponsive);
         for now in 11..=1_000 {
@@ -201,7 +201,7 @@ fn restart_keeps_own_callers_and_those_of_a_hung_replica() {
 }
 
 #[test]
-fn refused_callers_count_once_however_often_they_retry() {
+fn shed_callers_count_once_despite_retries() {
     let mut lost = LostCallers::new(ReplicaId(1));
     poll(&mut lost, 9, running(1, 750, 0), running(2, 750, 0));
     for now in 10..=100 {
@@ -215,7 +215,7 @@ fn refused_callers_count_once_however_often_they_retry() {
 }
 
 #[test]
-fn teardown_waits_for_lost_callers_that_poll_only_as_long_as_they_need() {
+fn teardown_waits_one_poll_window_for_polling_callers() {
     let mut expected = CallerCounts::default();
     let origin = Origin::AtNextPoll {
         kind: "poller".into(),

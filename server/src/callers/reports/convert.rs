@@ -1,4 +1,4 @@
-//! Converts load reports from messages.
+//! Converts load reports from their wire format, clamping inconsistent counts.
 
 use std::time::Duration;
 
@@ -12,17 +12,17 @@ use trimtab_registry::rejection::Invalid;
 use crate::callers::reports::report_limit::REPORT_INTERVAL;
 use crate::callers::reports::totals::ReportedLoad;
 
-/// A duration that may be absent or, from a faulty sender, negative. Both mean none.
+/// Converts an optional duration, treating a negative value from a buggy sender as absent.
 fn optional_duration(duration: Option<prost_types::Duration>) -> Option<Duration> {
     duration.and_then(|duration| trimtab_proto::duration::parse(&duration))
 }
 
-/// The time in flight that the calls in flight of one report stand for.
+/// Estimates total in-flight time by assuming that each request spanned the report interval.
 pub(crate) fn time_in_flight(requests: u64) -> Duration {
     REPORT_INTERVAL.saturating_mul(u32::try_from(requests).unwrap_or(u32::MAX))
 }
 
-/// The calls to an instance in a report.
+/// Converts a per-instance report entry.
 pub(crate) fn instance_load(reported: &v1::InstanceErrors) -> Load {
     Load {
         requests: reported
@@ -36,7 +36,7 @@ pub(crate) fn instance_load(reported: &v1::InstanceErrors) -> Load {
     }
 }
 
-/// The load in a report.
+/// Converts a per-group report entry.
 pub(crate) fn load(reported: &v1::GroupLoad) -> Result<ReportedLoad, Invalid> {
     let latencies = Latencies::from_counts(&reported.latency_buckets).map_err(|too_many| {
         Invalid::new(
@@ -47,7 +47,8 @@ pub(crate) fn load(reported: &v1::GroupLoad) -> Result<ReportedLoad, Invalid> {
     })?;
 
     let errors = reported.errors.min(reported.requests);
-    // The extra report before an ack has only the calls in flight. It is no regular sample.
+    // The extra report sent before an ack only carries in-flight counts, so don't treat it as a
+    // periodic sample.
     let is_sample = reported.last_request_age.is_some();
     let table = Table::from_messages(&reported.methods);
     let load = Load {

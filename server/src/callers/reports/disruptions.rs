@@ -1,4 +1,4 @@
-//! Recent events that moved calls between instances: changes of routes, and losses of instances.
+//! Tracks recent events that redistribute traffic: route changes and instance failures.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -9,10 +9,10 @@ use trimtab_registry::name::ServiceName;
 
 use crate::callers::reports::report_limit::REPORT_INTERVAL;
 
-/// Time after a change of the route until the window has only newer calls.
+/// How long after a route change the load window can still contain earlier requests.
 const SETTLE_TIME: Duration = LOAD_WINDOW.saturating_add(REPORT_INTERVAL);
 
-/// How long a loss of instances is remembered.
+/// How long to remember a capacity loss.
 const LOSS_RETENTION: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
@@ -20,27 +20,27 @@ pub struct Disruptions(Mutex<Events>);
 
 #[derive(Debug, Default)]
 struct Events {
-    /// Routes that changed within [`SETTLE_TIME`], and when; the oldest first.
+    /// Route changes within the last [`SETTLE_TIME`], oldest first.
     rerouted: VecDeque<(Duration, ServiceName)>,
-    /// Services with a group that has a weight but no ready instance.
+    /// Services in which an active group has no ready instances.
     unserved: HashSet<ServiceName>,
     losses: HashMap<ServiceName, CapacityLoss>,
 }
 
-/// A loss of instances in a service that has only one group with weight.
+/// Instance failures in a service with a single active group.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct CapacityLoss {
-    /// When the last of these instances stopped sending keepalives.
+    /// When the most recently failed instance stopped sending keepalives.
     pub at: Duration,
-    /// The capacity of the group before.
+    /// The group's capacity before the failures.
     pub capacity: u64,
 }
 
 impl Disruptions {
-    /// The route of a service changed.
+    /// Records a route change.
     pub fn rerouted(&self, now: Duration, service: &ServiceName) {
         let mut events = self.0.lock();
-        // Its capacity was that of another group.
+        // Any recorded capacity loss refers to the previously active group.
         events.losses.remove(service);
 
         while let Some((at, _)) = events.rerouted.front()
@@ -51,8 +51,9 @@ impl Disruptions {
         events.rerouted.push_back((now, service.clone()));
     }
 
-    /// Records whether all groups with weight have a ready instance. When they have one again,
-    /// calls go to other groups than before, as after a change of the route.
+    /// Records whether every active group has a ready instance.
+    ///
+    /// Recovery moves traffic between groups, so it's treated as a route change.
     pub fn served(&self, now: Duration, service: &ServiceName, is_served: bool) {
         if !is_served {
             self.0.lock().unserved.insert(service.clone());
@@ -65,8 +66,8 @@ impl Disruptions {
         }
     }
 
-    /// Records that instances of the only group with weight stopped sending keepalives. `capacity`
-    /// is the capacity of the group before that.
+    /// Records that instances in the only active group stopped sending keepalives. `capacity` is
+    /// the group's capacity beforehand.
     pub fn lost(&self, now: Duration, service: &ServiceName, capacity: u64) {
         let losses = &mut self.0.lock().losses;
         losses.retain(|_, loss| now.saturating_sub(loss.at) < LOSS_RETENTION);
@@ -76,13 +77,14 @@ impl Disruptions {
         losses.insert(service.clone(), CapacityLoss { at: now, capacity });
     }
 
-    /// The last loss of instances, if it was within 10 minutes.
+    /// Returns the service's latest capacity loss, if it occurred in the last 10 minutes.
     pub fn loss(&self, now: Duration, service: &ServiceName) -> Option<CapacityLoss> {
         let loss = self.0.lock().losses.get(service).copied();
         loss.filter(|loss| now.saturating_sub(loss.at) < LOSS_RETENTION)
     }
 
-    /// Time until the window has no call from before the last change of the route.
+    /// Returns how long until the load window only contains requests made after the last route
+    /// change.
     pub fn settles_within(&self, now: Duration, service: &ServiceName) -> Duration {
         let events = self.0.lock();
         let mut newest_first = events.rerouted.iter().rev();
@@ -106,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn window_settles_anew_when_a_group_with_weight_is_ready_again() {
+    fn settle_time_restarts_when_an_active_group_recovers() {
         let disruptions = Disruptions::default();
         disruptions.served(at(5), &catalog(), true);
         disruptions.served(at(6), &catalog(), false);
@@ -129,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn window_has_no_call_from_before_a_change_eleven_seconds_later() {
+    fn window_settles_eleven_seconds_after_a_route_change() {
         let disruptions = Disruptions::default();
         assert_eq!(disruptions.settles_within(at(5), &catalog()), at(0));
         disruptions.rerouted(at(5), &catalog());

@@ -1,6 +1,6 @@
-//! The groups of a service that were drained (pure).
+//! Tracks a service's fully drained groups.
 //!
-//! Callers find such a group unreachable, but that is no fault of its release.
+//! Callers report these groups as unreachable, which shouldn't count against the release.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,19 +10,21 @@ use trimtab_registry::service::Service;
 
 use crate::callers::reports::report_limit::REPORT_INTERVAL;
 
-/// The time after a drain in which callers connect again, and report their calls until then.
+/// Time allowed after a drain for callers to reconnect and flush their reports.
 const GRACE: Duration = REPORT_INTERVAL.saturating_mul(6);
 
-/// The time that a new instance has to become READY. After it, the group counts as unreachable.
+/// How long a replacement instance has to become READY before the group counts as unreachable.
 const RESTART_MAX: Duration = Duration::from_secs(60);
 
-/// Each group that was drained, and when that ends. `None`: the end is not known yet.
+/// The end time of each group's drain, or `None` if it isn't known yet.
 #[derive(Debug, Default)]
 pub(super) struct DrainedGroups(HashMap<GroupName, Option<Duration>>);
 
 impl DrainedGroups {
-    /// A drain begins when all instances of a group are DRAINING, and ends when one is READY. So it
-    /// includes the graceful restart of a group's only instance.
+    /// Updates the drains from the service's current state.
+    ///
+    /// A drain starts when all of a group's instances are DRAINING and ends when one is READY, so
+    /// it covers the graceful restart of a single-instance group.
     pub(super) fn update(&mut self, now: Duration, service: &Service) {
         self.0
             .retain(|group, ended| service.group(group).is_some() && is_recent(now, *ended));
@@ -41,7 +43,7 @@ impl DrainedGroups {
         }
     }
 
-    /// Whether a report that arrives now can have calls from a drain of the group.
+    /// Returns whether a report arriving now could include requests made while `group` was drained.
     pub(super) fn contains(&self, now: Duration, group: &GroupName) -> bool {
         self.0
             .get(group)

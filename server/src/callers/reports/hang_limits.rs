@@ -1,12 +1,11 @@
-//! Decides whether a call at an Envoy hangs: it waits far longer than the other calls to its
-//! service (pure).
+//! Decides when an Envoy request counts as hung, based on the service's normal latency.
 //!
-//! The group with most answers is the baseline, so a canary cannot set its own limit. The client
-//! crate decides by itself whether a call hangs, with similar rules.
+//! The group with the most responses is the baseline, so that a small canary can't set its own
+//! limit. The client crate detects hung requests locally, using similar rules.
 //!
-//! An Envoy reports a waiting call at each of `LIMITS_SECONDS`, and each report can reach another
-//! replica. The call counts once only if all replicas use the same limit. So they exchange the
-//! limits that they have learned, and each one uses the highest.
+//! Envoy reports a pending request at each threshold in `LIMITS_SECONDS`, possibly to a different
+//! replica each time. To count it exactly once, replicas must agree on the limit, so they exchange
+//! the limits they've learned and all use the highest.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -14,48 +13,48 @@ use std::time::Duration;
 use trimtab_proto::latency::{BOUNDS_US, Latencies};
 use trimtab_registry::name::{GroupName, ServiceName};
 
-/// A call without a response is exported when it has waited for one of these times, in seconds.
+/// The ages, in seconds, at which Envoy reports a request that's still waiting for a response.
 pub(crate) const LIMITS_SECONDS: [u64; 3] = [5, 30, 120];
 
-/// The limit of a service whose calls take so long that none counts as hanging.
+/// The limit for a service so slow that its requests never count as hung.
 const NO_LIMIT: u64 = u64::MAX;
 
-/// "Far longer" is this many times as long.
+/// How many times longer than normal a request must wait to count as hung.
 const HEADROOM_FACTOR: u32 = 4;
 
-/// A call that is cancelled earlier never hangs.
+/// Requests canceled sooner than this never count as hung.
 const CANCELED_MIN: Duration = Duration::from_millis(100);
 
-/// The longest usual wait of a service with long polls, or without any answer so far.
+/// The assumed maximum latency for a service that uses long polling or hasn't responded yet.
 const LONG_POLL: Duration = Duration::from_secs(30);
 
-/// A call that waits may be a long poll if its group has answered another one within this time.
+/// A pending request may be a long poll if its group responded to another request this recently.
 const RECENT_RESPONSE_WINDOW: Duration = Duration::from_secs(2);
 
-/// A group with fewer answers may have had no long poll by chance.
+/// Responses needed before concluding that a group doesn't use long polling.
 const RESPONSES_MIN: u64 = 100;
 
-/// Answers are remembered for one to two times this period.
+/// Latencies are retained for between one and two periods.
 const PERIOD: Duration = Duration::from_secs(5 * 60);
 
-/// The recent waits of all services, and the limits of the other replicas.
+/// Recent latencies for every service, plus the limits learned by other replicas.
 #[derive(Debug, Default)]
 pub struct HangLimits {
     services: HashMap<ServiceName, ServiceLatencies>,
     period_start: Duration,
-    /// The highest limit of the other replicas in seconds, by the name of the service.
+    /// The highest limit reported by any peer, in seconds, by service name.
     peer_limits: HashMap<String, u64>,
 }
 
-/// The recent waits of the calls to one service.
+/// One service's recent latencies, by group.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceLatencies(HashMap<GroupName, Group>);
 
 #[derive(Debug, Default)]
 struct Group {
-    /// The answers of this period.
+    /// Latencies from the current period.
     current: Latencies,
-    /// The answers of this period and of the last one.
+    /// Latencies from the current and previous periods.
     recent: Latencies,
     last_response_at: Duration,
     long_poll_at: Option<Duration>,
@@ -66,14 +65,14 @@ impl HangLimits {
         self.services.entry(service.clone()).or_default()
     }
 
-    /// The wait at which an open call counts as failed.
+    /// Returns how long a request may be pending before it counts as failed.
     pub(crate) fn limit(&self, service: &ServiceName) -> Duration {
         let learned = self.services.get(service).and_then(ServiceLatencies::limit);
         let highest = learned.max(self.peer_limits.get(service.as_str()).copied());
         Duration::from_secs(highest.unwrap_or_else(|| limit_above(LONG_POLL)))
     }
 
-    /// The limits that this replica has learned, in seconds, for the other replicas.
+    /// Returns this replica's learned limits, in seconds, to share with its peers.
     pub(crate) fn learned(&mut self, now: Duration) -> BTreeMap<String, u64> {
         if now >= self.period_start + PERIOD {
             self.period_start = now;
@@ -86,7 +85,7 @@ impl HangLimits {
             .collect()
     }
 
-    /// Replaces the limits of the other replicas.
+    /// Replaces the limits received from peers.
     pub(crate) fn set_peer_limits<'a>(
         &mut self,
         limits: impl Iterator<Item = (&'a String, &'a u64)>,
@@ -99,7 +98,7 @@ impl HangLimits {
     }
 }
 
-/// The first wait that Envoy reports and that is far longer than this one, in seconds.
+/// Returns the lowest reporting threshold, in seconds, that leaves enough headroom above `longest`.
 fn limit_above(longest: Duration) -> u64 {
     let mut waits = LIMITS_SECONDS.into_iter();
     waits
@@ -128,7 +127,7 @@ impl ServiceLatencies {
         }
     }
 
-    /// Ends a [`PERIOD`]. Returns whether any answer is still remembered.
+    /// Rotates to the next [`PERIOD`]. Returns whether any latencies remain.
     fn end_period(&mut self, now: Duration) -> bool {
         self.0.retain(|_, group| {
             group.recent = std::mem::take(&mut group.current);
@@ -138,12 +137,12 @@ impl ServiceLatencies {
         !self.0.is_empty()
     }
 
-    /// The limit in seconds. `None` without an answer to learn from.
+    /// Returns the limit in seconds, or `None` if there are no responses to learn from.
     fn limit(&self) -> Option<u64> {
         let longest = self.baseline()?.recent.quantile(1.0)?;
         let highest_bound = BOUNDS_US.last().copied().map(Duration::from_micros);
 
-        // An answer in the highest bucket can have taken any time, so no wait is far longer.
+        // The last bucket has no upper bound, so no limit is safe if a response landed there.
         let limit = if Some(longest) >= highest_bound {
             NO_LIMIT
         } else if self.has_long_polls() {
@@ -154,7 +153,7 @@ impl ServiceLatencies {
         Some(limit)
     }
 
-    /// Whether a call that was cancelled after this wait has failed.
+    /// Returns whether a request canceled after `wait` should count as a failure.
     pub(crate) fn is_unusual(&self, wait: Duration) -> bool {
         let quantile = |share| {
             self.baseline()
@@ -166,9 +165,10 @@ impl ServiceLatencies {
             .max(quantile(0.99))
     }
 
-    /// Whether the baseline and all groups with enough answers have long polls. The baseline alone
-    /// is not enough: late in a rollout it is the canary, whose hanging calls look like long polls.
-    /// The other groups have no such calls.
+    /// Returns whether the baseline and every group with enough responses use long polling.
+    ///
+    /// Checking the baseline alone isn't enough. Late in a rollout the canary becomes the baseline,
+    /// and its hung requests would be mistaken for long polls.
     fn has_long_polls(&self) -> bool {
         let groups = self
             .0
@@ -179,7 +179,7 @@ impl ServiceLatencies {
             .all(|group| group.long_poll_at.is_some())
     }
 
-    /// The group with most answers.
+    /// Returns the group with the most responses.
     fn baseline(&self) -> Option<&Group> {
         self.0.values().max_by_key(|group| group.recent.requests())
     }
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn only_long_polls_of_all_releases_raise_the_limit() {
+    fn limit_rises_only_if_every_release_long_polls() {
         let mut waits = ServiceLatencies::default();
         let [v1, v2] = [("v1", 200), ("v2", 900)]
             .map(|(group, requests)| add_responses(&mut waits, group, requests, 20));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_that_have_seen_different_answers_use_the_same_limit() {
+    fn replicas_converge_on_the_highest_limit() {
         let service = ServiceName::parse("cart").unwrap();
         let mut replicas: [HangLimits; 3] = Default::default();
         add_responses(replicas[0].waits(&service), "v1", 100, 20);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_canary_does_not_set_the_limit_for_cancelled_calls() {
+    fn slow_canary_does_not_set_the_limit_for_canceled_requests() {
         let mut waits = ServiceLatencies::default();
         add_responses(&mut waits, "v1", 900, 70);
         add_responses(&mut waits, "v2", 100, 3_000);

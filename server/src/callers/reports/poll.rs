@@ -1,4 +1,4 @@
-//! Asks all replicas for their totals of calls.
+//! Collects request totals from all replicas.
 
 use std::time::Duration;
 
@@ -10,9 +10,10 @@ use trimtab_registry::name::ServiceName;
 use crate::callers::Callers;
 
 impl Callers {
-    /// The totals of these services. Without `services`, returns the totals of all groups with a
-    /// recent call, and also exchanges the limits for calls that hang. Each replica must answer
-    /// each request `timeout` this time.
+    /// Collects cluster-wide totals for `services`.
+    ///
+    /// If `services` is `None`, collects totals for every group with recent traffic and also
+    /// refreshes the peers' hang limits. `timeout` applies to each peer request.
     pub(crate) async fn poll_load(
         &self,
         services: Option<&[ServiceName]>,
@@ -53,7 +54,7 @@ impl Callers {
         poll
     }
 
-    /// All dependencies with a recent call.
+    /// Collects all dependencies with recent traffic.
     pub(crate) async fn poll_dependencies(&self, timeout: Duration) -> Poll {
         let cluster = &self.cluster;
         let mut poll = Poll::default();

@@ -1,25 +1,24 @@
-//! Limits how often one stream reports its calls.
+//! Per-stream rate limiting for load reports.
 
 use std::time::Duration;
 
-/// How often callers report their calls.
+/// How often callers send load reports.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of reports that one stream may send at once. Callers with calls to many groups send
-/// several each second.
+/// Maximum burst of reports. Callers that use many groups send several each second.
 const BURST_SIZE: u32 = 20;
 
-/// Minimum time between two reports of one stream, on average.
+/// Minimum average interval between a stream's reports.
 const REFILL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub struct ReportLimit {
-    /// When the reports so far were due, at the highest rate.
+    /// When the full burst allowance will be available again.
     due: Duration,
 }
 
 impl ReportLimit {
-    /// Whether a report counts.
+    /// Returns whether a report is within the limit, and counts it if so.
     pub fn allows(&mut self, now: Duration) -> bool {
         let due = self.due.max(now) + REFILL_INTERVAL;
         let is_allowed = due <= now + REFILL_INTERVAL * BURST_SIZE;

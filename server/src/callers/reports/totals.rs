@@ -1,4 +1,4 @@
-//! Adds up the load reports that this replica gets, by group, instance and identity.
+//! Aggregates this replica's load reports by group, instance and caller identity.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -22,13 +22,13 @@ use trimtab_registry::view::ServiceView;
 use crate::callers::reports::drained_groups::DrainedGroups;
 use crate::callers::reports::hang_limits::HangLimits;
 
-/// Maximum number of instances and of identities whose failed calls are counted for a service.
+/// Per-service limit on tracked instances, and separately on tracked identities.
 const FAILING_MAX: usize = COUNTED_INSTANCES_MAX;
 
-/// The totals of this replica.
+/// This replica's request totals.
 #[derive(Debug)]
 pub struct Reports {
-    /// Tells these totals from those of an earlier run of the replica.
+    /// Changes on restart, so that readers can detect counter resets.
     process_id: u64,
     services: Mutex<HashMap<ServiceName, ServiceTotals>>,
     drained: Mutex<HashMap<ServiceName, DrainedGroups>>,
@@ -36,24 +36,23 @@ pub struct Reports {
     dependencies: Mutex<Dependencies>,
 }
 
-/// What a load in a report is about.
+/// The destination of the traffic in a report entry.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Subject {
     pub service: ServiceName,
-    /// Whether the calls named their group or matched a rule, instead of following the weights.
+    /// Whether the requests were routed by group name or rule, rather than by weight.
     pub is_by_name: bool,
     pub called: TargetGroup,
-    /// If set, the load has only the calls to this instance. The load of its group includes these
-    /// calls too.
+    /// If set, the entry only covers this instance. Its requests are also included in the group's
+    /// entry.
     pub instance: Option<InstanceId>,
 }
 
-/// The calls of one subject in one report.
+/// The traffic reported for one subject.
 #[derive(Debug, Default)]
 pub struct ReportedLoad {
     pub load: Load,
-    /// The same calls by method and status. Only the load of a group has a table, and only some
-    /// callers send one.
+    /// A breakdown of `load` by method and status. Only some callers send one, and only for groups.
     pub table: Table,
     pub samples: Samples,
 }
@@ -68,21 +67,20 @@ struct ServiceTotals {
 #[derive(Debug, Default)]
 struct Totals {
     groups: HashMap<TargetGroup, Series>,
-    /// The calls to single instances. They can be incomplete, because a caller need not name the
-    /// instance of a successful call.
+    /// Per-instance totals. These may be incomplete, because callers aren't required to attribute
+    /// successful requests to an instance.
     instances: HashMap<(TargetGroup, InstanceId), Series>,
-    /// The calls of each identity from its first fault on, without latencies.
+    /// Per-identity totals, excluding latencies. Tracking starts at an identity's first failure.
     identities: HashMap<String, HashMap<TargetGroup, Series>>,
-    /// The calls that a rollout has scraped from the metrics of instances. Only the leader has
-    /// them.
+    /// Totals that a rollout scraped from instance metrics. Only populated on the leader.
     scraped: HashMap<TargetGroup, Series>,
 }
 
 // === impl Subject ===
 
 impl Subject {
-    /// The subject of calls that were made with this view. Calls to `GROUP.SERVICE` count for the
-    /// service.
+    /// Creates the subject for requests routed with `view`. Requests to `GROUP.SERVICE` are
+    /// attributed to the parent service.
     pub fn new(view: &ServiceView, called: TargetGroup) -> Subject {
         Subject {
             service: view.group_of.as_ref().unwrap_or(&view.service).clone(),
@@ -92,7 +90,7 @@ impl Subject {
         }
     }
 
-    /// Counts the calls like calls by name, if a rule has routed them.
+    /// If `is_by_rule` is set, counts the requests alongside those routed by group name.
     #[must_use]
     pub fn by_rule(mut self, is_by_rule: bool) -> Subject {
         self.is_by_name |= is_by_rule;
@@ -126,8 +124,9 @@ impl Default for Reports {
 }
 
 impl Reports {
-    /// Adds the loads of a report. Each subject must exist, which limits the memory. `identity` is
-    /// the identity of the caller.
+    /// Records a load report from the caller with `identity`.
+    ///
+    /// To keep memory bounded, every subject must already have been checked to exist.
     pub fn report(
         &self,
         now: Duration,
@@ -138,16 +137,15 @@ impl Reports {
             .into_iter()
             .map(|(subject, requests)| (subject, requests.into()))
             .collect();
-        // The instances of a drained group are expected to be unreachable, so such calls do not
-        // count as unreachable.
+        // A drained group is expected to be unreachable, so don't count that against it.
         for (subject, ReportedLoad { load, .. }) in &mut loads {
             if load.unreachable > 0 && self.is_drained(now, subject) {
                 load.unreachable = 0;
             }
         }
 
-        // An identity is counted only from its first fault on. The loads with faults come first, so
-        // that the other loads of the same report count for the identity too.
+        // An identity is only tracked after its first failure, so process entries with failures
+        // first to capture the rest of the same report.
         loads.sort_by_cached_key(|(_, reported)| Reverse(reported.load.faults()));
 
         let mut services = self.services.lock();
@@ -163,8 +161,8 @@ impl Reports {
             let totals = match (subject.is_by_name, &subject.called) {
                 (false, _) => &mut service.by_weight,
                 (true, Some(_)) => &mut service.by_name,
-                // These calls asked for a group that has no instance. That does not mean that the
-                // service fails, so they are not counted.
+                // Requesting an empty group by name doesn't mean that the service is failing, so
+                // ignore these requests.
                 (true, None) => continue,
             };
 
@@ -183,7 +181,7 @@ impl Reports {
         }
     }
 
-    /// Counts the calls of a report as a dependency of the release that has made them.
+    /// Records a report's traffic as dependencies of the calling release.
     pub fn count_dependencies<'a>(
         &self,
         now: Duration,
@@ -203,7 +201,7 @@ impl Reports {
         self.add_dependencies(now, requests);
     }
 
-    /// Adds calls from releases to services. Each service must exist.
+    /// Records traffic from releases to the services they depend on, all of which must exist.
     pub(crate) fn add_dependencies<'a>(
         &self,
         now: Duration,
@@ -215,7 +213,7 @@ impl Reports {
         }
     }
 
-    /// Adds the calls that a rollout has scraped, so that operators see them on each replica.
+    /// Records traffic that a rollout scraped, so that operators can see it from any replica.
     pub(crate) fn add_scraped(
         &self,
         now: Duration,
@@ -238,9 +236,10 @@ impl Reports {
         found.is_some_and(|(groups, group)| groups.contains(now, group))
     }
 
-    /// Records which groups of a service are drained. `is_served` says whether each group with
-    /// weight has a ready instance. In that case no drain begins, which saves counting the
-    /// instances.
+    /// Updates which of a service's groups are drained.
+    ///
+    /// `is_served` is whether every active group has a ready instance. If so, and no drain is being
+    /// tracked, this skips counting the instances.
     pub fn update_drains(&self, now: Duration, service: &Service, is_served: bool) {
         let mut drained = self.drained.lock();
         let mut groups = match drained.remove(service.name()) {
@@ -255,12 +254,12 @@ impl Reports {
         }
     }
 
-    /// Forgets the drains of a service that has ended.
+    /// Clears the drain state for a removed service.
     pub fn forget_drains(&self, service: &ServiceName) {
         self.drained.lock().remove(service);
     }
 
-    /// Removes the totals of groups that ended.
+    /// Drops the totals for groups that don't satisfy `keep`.
     pub fn retain_groups(&self, service: &ServiceName, keep: impl Fn(&TargetGroup) -> bool) {
         let mut services = self.services.lock();
         let Some(ServiceTotals {
@@ -295,7 +294,7 @@ impl Reports {
         }
     }
 
-    /// All dependencies with a recent call.
+    /// Returns all dependencies with recent traffic.
     pub(crate) fn all_dependencies(&self, now: Duration) -> LoadResponse {
         LoadResponse {
             dependencies: self.dependencies.lock().messages(now, &[], true),
@@ -304,7 +303,8 @@ impl Reports {
         }
     }
 
-    /// The totals of each group with a recent report, and of its instances if it had a fault.
+    /// Returns totals for every recently active group, with per-instance totals for groups that had
+    /// failures.
     pub fn active_groups(&self, now: Duration) -> LoadResponse {
         let names: Vec<ServiceName> = self.services.lock().keys().cloned().collect();
         let mut response = self.response(&names, |totals| {
@@ -320,16 +320,14 @@ impl Reports {
         response
     }
 
-    /// Builds a response with the `rows` of each of these services. A service without rows is left
-    /// out.
+    /// Builds a response from each named service's `rows`, omitting services that have none.
     fn response(
         &self,
         names: &[ServiceName],
         rows: impl Fn(&Totals) -> Vec<LoadTotals>,
     ) -> LoadResponse {
         let services = names.iter().filter_map(|name| {
-            // The lock is taken for one service at a time. The Raft thread takes it too, and must
-            // not wait for the whole response.
+            // Lock once per service, so that the Raft thread isn't blocked for the whole response.
             let services = self.services.lock();
             let service = services.get(name)?;
             let by_weight = rows(&service.by_weight);
@@ -351,7 +349,8 @@ impl Reports {
 // === impl ServiceTotals ===
 
 impl ServiceTotals {
-    /// Counts the methods of a report. The groups keep only the methods that the service keeps.
+    /// Updates the service's tracked methods from a report, and drops evicted methods from its
+    /// groups.
     fn count_methods(&mut self, now: Duration, table: &Table) {
         if !self.methods.count(now, table) {
             return;
@@ -446,8 +445,8 @@ impl Totals {
             .chain(self.scraped_messages(now))
     }
 
-    /// The totals of the active instances in groups with a recent fault. Alarms need these totals
-    /// to tell a faulty instance from a bad release.
+    /// Returns totals for active instances in groups with recent failures. Alarms use them to
+    /// distinguish a bad instance from a bad release.
     fn instances_of_faulty_groups(&self, now: Duration) -> impl Iterator<Item = LoadTotals> {
         self.instances
             .iter()
@@ -481,7 +480,7 @@ fn group_message(now: Duration, called: &TargetGroup, series: &Series) -> LoadTo
     }
 }
 
-/// Makes room for one more key. If the map is full, the entry with the lowest rank is removed.
+/// Evicts the lowest-ranked entry if the map is full.
 fn evict_if_full<K: Clone + Eq + Hash, V, R: Ord>(
     counts: &mut HashMap<K, V>,
     rank: impl Fn(&V) -> R,

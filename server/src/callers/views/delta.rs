@@ -1,4 +1,4 @@
-//! The difference between two views of a service (pure).
+//! Computes the difference between two views of a service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,42 +8,42 @@ use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::route::Route;
 use trimtab_registry::view::ServiceView;
 
-/// The parts of a service that changed between two revisions. The view of the later revision has
-/// their new state. Consecutive steps can be merged.
+/// Records which parts of a service changed between two revisions, but not their new values, which
+/// come from the later view. Consecutive steps can be merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Step {
     /// Revision of the old view.
     pub from: u64,
     /// Revision of the new view.
     pub to: u64,
-    /// Whether the weights or the order of their buckets changed.
+    /// Whether the weights or bucket order changed.
     pub weights: bool,
     pub rules: bool,
     pub policy: bool,
     pub route_revision: bool,
-    /// Whether the revision of the last reuse of an address changed.
+    /// Whether the address reuse revision changed.
     pub address_reuse: bool,
     pub canary: bool,
     /// Groups that were added or removed, or whose state changed.
     pub groups: BTreeSet<GroupName>,
     /// Instances that were added, removed or changed.
     pub instances: BTreeMap<InstanceId, Extent>,
-    /// Whether no command waits for the acks of this step. That is so if instances only joined or
-    /// changed by themselves.
+    /// Whether acks can be delayed because no command waits for them. True if instances only joined
+    /// or changed without operator involvement.
     pub is_routine: bool,
 }
 
 /// How much of an instance changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Extent {
-    /// Only the status of the instance changed.
+    /// Only the status changed.
     Status,
-    /// More than the status, or the instance was added or removed.
+    /// The instance was added or removed, or more than its status changed.
     Full,
 }
 
 impl Step {
-    /// Compares two views of a service. Instances with the same address in memory are equal.
+    /// Diffs two views of a service, using pointer equality to skip unchanged instances.
     pub fn between(old: &ServiceView, new: &ServiceView) -> Step {
         let before = old.effective_route();
         let after = new.effective_route();
@@ -112,8 +112,8 @@ impl Step {
     }
 }
 
-/// Whether no command waits for this change of an instance. Commands wait for callers after a
-/// removal, a drain, and an operator's change of an instance.
+/// Returns whether an instance change is routine. Removals, drains and operator overrides aren't,
+/// because commands wait for callers to acknowledge them.
 fn is_routine(before: Option<&Arc<Instance>>, after: Option<&Arc<Instance>>) -> bool {
     let set_by_operator =
         |instance: &Instance| (instance.force_drained, instance.capacity_override);
@@ -134,8 +134,7 @@ fn changed_groups(old: &ServiceView, new: &ServiceView) -> BTreeSet<GroupName> {
     changed.map(|(name, _)| name.clone()).collect()
 }
 
-/// The instances that changed. Both lists are sorted by id, so one pass over both finds the
-/// differences.
+/// Diffs two instance lists in a single pass. Both must be sorted by ID.
 fn changed_instances(old: &[Arc<Instance>], new: &[Arc<Instance>]) -> BTreeMap<InstanceId, Extent> {
     let mut changed = BTreeMap::new();
     let mut old_iter = old.iter().peekable();
@@ -166,7 +165,7 @@ fn changed_instances(old: &[Arc<Instance>], new: &[Arc<Instance>]) -> BTreeMap<I
     }
 }
 
-/// How much changed of the data that callers use; `None` if nothing did.
+/// Returns how much of an instance's caller-visible data changed, or `None` if none did.
 fn extent(before: &Instance, after: &Instance) -> Option<Extent> {
     if before.is_same_endpoint_as(after) {
         (before.status() != after.status()).then_some(Extent::Status)

@@ -1,4 +1,4 @@
-//! Encodes views and deltas once for all callers.
+//! Wire encoding for views and deltas.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use crate::convert::{self, group_state, instance, status};
 /// An encoded view.
 #[derive(Clone, Debug)]
 pub struct Encoded {
-    /// The response to a lookup, in a gRPC frame. Watch streams send the same bytes.
+    /// A gRPC-framed `ResolveResponse`. The same bytes are also a valid `WatchResponse`.
     pub frame: Bytes,
-    /// The view in `frame`. Both use the same memory.
+    /// The view in `frame`, sharing the same buffer.
     pub update: v1::ViewUpdate,
 }
 
@@ -32,12 +32,12 @@ pub fn encode_view(view: &ServiceView) -> Encoded {
         result: Some(v1::resolve_response::Result::View(update.clone())),
         possibly_stale: false,
     });
-    // The view is the last field of the frame.
+    // The view is the frame's last field, so slice it out rather than keep a second copy.
     update.view = frame.slice(frame.len() - update.view.len()..);
     Encoded { frame, update }
 }
 
-/// The changes of a step, as a message for watch streams.
+/// Encodes a step as a gRPC-framed `WatchResponse`.
 pub(crate) fn encode_delta(
     step: &Step,
     view: &ServiceView,
@@ -112,7 +112,7 @@ pub(crate) fn instance_digest(registered: &Instance) -> u64 {
     trimtab_proto::digest::instance(&instance(registered))
 }
 
-/// A view without its instances.
+/// Converts a view to its wire message, omitting the instances.
 fn head(view: &ServiceView) -> v1::View {
     v1::View {
         service: view.service.to_string(),

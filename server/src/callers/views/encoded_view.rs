@@ -1,4 +1,4 @@
-//! A published view: its bytes, its digest, and the deltas from earlier revisions.
+//! Published views, with lazily computed encodings, digests and deltas.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -13,43 +13,45 @@ use crate::callers::views::delta::Step;
 use crate::callers::views::encode::{self, Encoded};
 use crate::long_work;
 
-/// Number of steps that a view may always keep. A large view changes more often and costs more to
-/// send, so it may keep more: one step for each instance that its steps may name. A caller that is
-/// further behind gets the whole view.
+/// Lower bound on the step history's length limit. Callers further behind than the history get a
+/// full view.
+///
+/// Large views change more often and cost more to send, so their limit grows to match the limit on
+/// instance changes.
 const STEPS_MIN: usize = 64;
 
-/// The steps name at most 1 / `STEP_HISTORY_DIVISOR` of the instances of a view. With more, a delta
-/// would be as large as the view.
+/// Limits the history to `instances / STEP_HISTORY_DIVISOR` instance changes. Beyond that, a delta
+/// saves little over a full view.
 const STEP_HISTORY_DIVISOR: usize = 2;
 
-/// The steps may always name this number of instances, also in a small view.
+/// The number of instance changes that the history can hold however small the view is.
 const STEP_INSTANCES_MIN: usize = 16;
 
-/// When the encoded deltas of a view have this size in bytes, no more are encoded. A caller that
-/// needs another delta gets the whole view.
+/// Size limit for a view's delta cache. Once it's full, callers that need an uncached delta get the
+/// full view.
 const DELTAS_BYTES_MAX: usize = 8 << 20;
 
-/// The number of instances from which a view takes milliseconds to encode.
+/// The instance count at which encoding a view takes milliseconds.
 const LARGE_VIEW: usize = 1_000;
 
-/// Time that a server takes to send a delta to one caller, roughly.
+/// Approximate time to send a delta to one caller.
 const SEND_TIME: Duration = Duration::from_micros(25);
 
-/// Maximum time that callers wait before an ack.
+/// Maximum ack delay, before `ROUTINE_ACK_FACTOR` is applied.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// Acks of routine changes wait this many times longer. An ack costs as much as its update, so one
-/// should cover many updates.
+/// Ack delay multiplier for routine changes. An ack costs as much as an update, so it pays to cover
+/// many updates with one.
 const ROUTINE_ACK_FACTOR: u32 = 10;
 
-/// Time that each caller waits before its ack if a service has this number of `callers`. So acks
-/// do not delay updates.
+/// Returns how long callers should delay their acks, so that the acks don't compete with sending
+/// the update to all `callers`.
 pub fn ack_after(callers: usize) -> Duration {
     let sent_after = SEND_TIME * u32::try_from(callers).unwrap_or(u32::MAX);
     sent_after.min(ACK_DELAY_MAX)
 }
 
-/// The state of a service at one revision.
+/// A service's state at one revision.
 #[derive(Debug)]
 pub enum Published {
     /// The service does not exist at this revision.
@@ -65,16 +67,16 @@ pub struct PublishedView {
     encoded: OnceLock<Encoded>,
     encoder: Arc<Encoder>,
     digest: OnceLock<u64>,
-    /// Consecutive differences; the last one leads to this view.
+    /// The consecutive steps leading up to this view, oldest first.
     steps: VecDeque<Arc<Step>>,
-    /// Encoded deltas by their first revision.
+    /// Cached delta encodings, by base revision.
     deltas: Mutex<BTreeMap<u64, Bytes>>,
-    /// The views of groups that were read.
+    /// Cached single-group views.
     groups: Mutex<BTreeMap<GroupName, Arc<Published>>>,
 }
 
-/// The locks that all views of a service share. To encode a large view takes up to 100 MB, so only
-/// one is encoded at a time.
+/// Locks shared by all of a service's views. Encoding a large view can use 100 MB, so only one is
+/// encoded at a time.
 #[derive(Debug, Default)]
 struct Encoder {
     running: Mutex<()>,
@@ -82,7 +84,7 @@ struct Encoder {
 }
 
 impl PublishedView {
-    /// Creates a view, with the difference from the one before.
+    /// Creates a published view, extending the step history from `before` if given.
     pub(crate) fn after(
         before: Option<&PublishedView>,
         view: ServiceView,
@@ -105,21 +107,20 @@ impl PublishedView {
         published
     }
 
-    /// Makes this view use the encoder locks of `other`, which is a view of the same service, or of
-    /// one of its groups.
+    /// Shares encoder locks with `other`, a view of the same service or one of its groups.
     pub(crate) fn share_encoder(&mut self, other: Option<&PublishedView>) {
         if let Some(other) = other {
             self.encoder = Arc::clone(&other.encoder);
         }
     }
 
-    /// Takes over the steps of `before`, adds the step to this view, and drops the oldest steps
-    /// that exceed the limits.
+    /// Inherits the history from `before`, appends the step to this view, and trims the oldest
+    /// steps to fit the limits.
     fn extend_history(&mut self, before: &PublishedView) {
         let step = Step::between(&before.view, &self.view);
 
-        // The digest is a sum, so only the part that the step changes is replaced. If no caller has
-        // needed the digest of `before`, the new digest is not computed here either.
+        // The digest is a sum, so it can be updated incrementally. Leave it uncomputed if no caller
+        // needed the previous one.
         if let Some(digest) = before.digest.get() {
             let digest = digest
                 .wrapping_sub(before.partial_digest(&step))
@@ -148,8 +149,9 @@ impl PublishedView {
         })
     }
 
-    /// Waits for earlier lookups if the view is large and not encoded yet. Then the lookup reads
-    /// the newest view again, so all lookups that waited share one encoding.
+    /// Queues behind other lookups if this view is large and not yet encoded.
+    ///
+    /// After acquiring the guard, reread the latest view so that queued lookups share one encoding.
     pub(crate) async fn wait_for_lookups(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         match self.encoded.get() {
             None if self.is_large() => Some(self.encoder.lookups.lock().await),
@@ -161,7 +163,7 @@ impl PublishedView {
         self.view.instances.len() >= LARGE_VIEW
     }
 
-    /// The digest, by which a caller checks the result of a delta.
+    /// Returns the digest that callers use to verify their view after applying a delta.
     pub fn digest(&self) -> u64 {
         *self.compute_once(&self.digest, || {
             let instances = self.view.instances.iter();
@@ -171,8 +173,8 @@ impl PublishedView {
         })
     }
 
-    /// Computes a value that all callers share. For a large view this takes some 100 ms, and other
-    /// threads wait for the result.
+    /// Initializes a shared value, blocking other threads that need it. This can take around 100 ms
+    /// for a large view.
     fn compute_once<'a, T>(&self, value: &'a OnceLock<T>, compute: impl FnOnce() -> T) -> &'a T {
         match value.get() {
             Some(known) => known,
@@ -180,8 +182,8 @@ impl PublishedView {
         }
     }
 
-    /// The encoded delta from `revision`. It is encoded once. `None` if the whole view has to be
-    /// sent.
+    /// Returns the encoded delta from `revision`, caching it on first use. Returns `None` if the
+    /// caller needs a full view.
     pub fn delta_since(&self, revision: u64) -> Option<Bytes> {
         let first = self.steps.iter().position(|step| step.from == revision)?;
         let mut deltas = self.deltas.lock();
@@ -207,8 +209,10 @@ impl PublishedView {
         Some(bytes)
     }
 
-    /// The view for callers that use the name `GROUP.SERVICE`. It is computed once: each client can
-    /// ask for it at any rate, and a service can have thousands of instances.
+    /// Returns the view for `GROUP.SERVICE`.
+    ///
+    /// The result is cached because a service can have thousands of instances and clients can
+    /// request it at any rate.
     pub(crate) fn group_view(&self, group: &GroupName) -> Option<Arc<Published>> {
         let mut groups = self.groups.lock();
         if let Some(known) = groups.get(group) {
@@ -222,7 +226,7 @@ impl PublishedView {
         Some(published)
     }
 
-    /// The part of the digest that the step changes.
+    /// Returns the portion of the digest that `step` affects.
     fn partial_digest(&self, step: &Step) -> u64 {
         let instances = step.instances.keys();
         let changed = instances.filter_map(|id| self.view.instances.get(id));
@@ -240,18 +244,18 @@ impl Published {
         }
     }
 
-    /// Whether this is a service, not a group with a name of its own.
+    /// Returns whether this is an existing service, as opposed to a `GROUP.SERVICE` view.
     pub fn is_service(&self) -> bool {
         self.present()
             .is_some_and(|published| published.view.group_of.is_none())
     }
 
-    /// The service, if this is one of its groups.
+    /// Returns the parent service if this is a `GROUP.SERVICE` view.
     pub fn group_of(&self) -> Option<&ServiceName> {
         self.present()?.view.group_of.as_ref()
     }
 
-    /// The view, if the service exists.
+    /// Returns the view if the service exists.
     pub fn present(&self) -> Option<&PublishedView> {
         match self {
             Published::Absent(_) => None,
@@ -259,7 +263,7 @@ impl Published {
         }
     }
 
-    /// Whether the service exists and has this group.
+    /// Returns whether the service exists and contains `group`.
     pub fn has_group(&self, group: &GroupName) -> bool {
         self.present().is_some_and(|present| {
             let groups = &present.view.groups;
@@ -276,7 +280,7 @@ mod tests {
     use crate::callers::views::fallback::testing::Catalog;
 
     #[test]
-    fn view_of_a_group_is_computed_once() {
+    fn group_view_is_cached() {
         let view = Catalog::with(&[("v1", 1), ("v2", 1)]).view();
         let service = PublishedView::after(None, view, 0);
         let group = |name| service.group_view(&GroupName::parse(name).expect("valid"));
@@ -286,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lookups_of_a_large_service_wait_for_each_other_until_its_view_is_encoded() {
+    async fn large_view_lookups_queue_until_encoded() {
         let view = Catalog::with(&[("v1", LARGE_VIEW as _)]).view();
         let old = PublishedView::after(None, view.clone(), 0);
         let mut new = PublishedView::after(None, view, 0);
@@ -305,13 +309,13 @@ mod tests {
         for number in 0..400 {
             catalog.deregister(&format!("v1-{number}"));
             published = PublishedView::after(Some(&published), catalog.view(), 0);
-            // With more than 333, the delta would name more than half of the instances.
+            // After 333 removals, the delta would exceed half of the remaining instance count.
             assert_eq!(published.delta_since(first).is_some(), number < 333);
         }
     }
 
     #[test]
-    fn caller_gets_the_whole_view_when_the_kept_deltas_are_large() {
+    fn full_delta_cache_falls_back_to_the_full_view() {
         let mut view = Catalog::with(&[("v1", 1)]).view();
         let first = view.revision.0;
         let mut published = PublishedView::after(None, view.clone(), 0);

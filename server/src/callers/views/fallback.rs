@@ -1,18 +1,17 @@
-//! Decides which groups and instances of a service get its calls, for xDS and DNS (pure).
+//! Server-side fallback: decides which groups and instances receive xDS and DNS traffic.
 //!
-//! Callers by xDS and DNS obey weights and addresses exactly. The calls of a
-//! group without a ready instance would fail, so the registry gives them to
-//! other groups first. The client crate has the same rule (`balance/fallback.rs` there),
-//! and applies it to its own connections.
+//! These callers follow weights and addresses exactly, so requests to a group with no ready
+//! instances would fail unless the registry redistributed its share. The client crate applies the
+//! same rules to its own connections, in `balance/fallback.rs`.
 //!
-//! Calls go to the first of these levels at which a group has a READY instance:
-//! groups with weight, standby groups, dark groups, retiring groups, remote groups. The policy can
-//! forbid the levels without weight. A group that was rolled back gets no calls.
+//! Traffic goes to the first level with a READY instance, in the order active, standby, dark,
+//! retiring, remote. The policy can disable the levels after active. Rolled-back groups never
+//! receive traffic.
 //!
-//! SUSPECT instances may be dead, or alive without a connection to the registry. If one or two
-//! instances of a level are SUSPECT, they count as dead. If at least three are SUSPECT, with more
-//! than half of the capacity, they count as alive. They keep their calls until the registry removes
-//! them. Mass-expiry protection has the same limits by default.
+//! A SUSPECT instance may be dead or merely cut off from the registry. Suspects are presumed dead
+//! unless a level has at least three and they make up more than half of its capacity, or nothing is
+//! READY. In those cases, they keep receiving traffic until the registry removes them. Mass-expiry
+//! protection uses the same thresholds by default.
 
 use std::sync::Arc;
 
@@ -23,37 +22,37 @@ use trimtab_registry::name::GroupName;
 use trimtab_registry::route::Route;
 use trimtab_registry::view::ServiceView;
 
-/// SUSPECT instances of a group are left out while at least 1 / `PANIC_THRESHOLD_DIVISOR` of its capacity is
-/// READY. The client crate has the same limit.
+/// A group's SUSPECT instances are excluded as long as at least `1 / PANIC_THRESHOLD_DIVISOR` of
+/// its capacity is READY. Matches the client crate.
 const PANIC_THRESHOLD_DIVISOR: u64 = 2;
 
-/// At least this number of SUSPECT instances, with more than half of the capacity of a
-/// level, count as alive.
+/// How many of a level's instances must be SUSPECT before they're presumed alive. They must also
+/// make up more than half of its capacity.
 const TRUSTED_SUSPECTS_MIN: usize = 3;
 
-/// The groups of one service, and the part of its calls that each gets.
+/// How a service's traffic is split among its groups after fallback.
 #[derive(Debug)]
 pub struct Coverage<'a> {
-    /// The level of the groups that carry calls.
+    /// The fallback level that is receiving traffic.
     pub level: Level,
-    /// Whether SUSPECT instances count as alive. They may be dead.
+    /// Whether SUSPECT instances are presumed alive.
     pub trusts_suspect: bool,
-    /// Every group of the service, sorted by name.
+    /// All of the service's groups, sorted by name.
     pub groups: Vec<CoveredGroup<'a>>,
 }
 
-/// One group, its part of the calls, and the instances that take them.
+/// A group's effective weight and eligible instances.
 #[derive(Debug)]
 pub struct CoveredGroup<'a> {
     pub name: &'a GroupName,
     pub state: GroupState,
-    /// The level at which the group carries calls. [`Level::Nothing`] if it never does: it was
-    /// rolled back, or the policy forbids its level.
+    /// The group's fallback level, or [`Level::Nothing`] if it was rolled back or the policy
+    /// disables its level.
     pub level: Level,
-    /// The group's part of the calls, relative to the other groups. The sum of all weights is 0
-    /// only at [`Level::Nothing`].
+    /// The group's effective weight relative to other groups. Weights only sum to 0 at
+    /// [`Level::Nothing`].
     pub weight: u32,
-    /// The instances of the group that take calls, sorted by id.
+    /// Instances eligible for traffic, sorted by ID.
     pub members: Vec<&'a Arc<Instance>>,
     /// Capacity of the group's READY instances.
     pub ready_capacity: u64,
@@ -62,12 +61,12 @@ pub struct CoveredGroup<'a> {
 }
 
 impl Coverage<'_> {
-    /// Decides for all instances of a view.
+    /// Computes coverage using all of a view's instances.
     pub fn new(view: &ServiceView) -> Coverage<'_> {
         Coverage::among(view, |_| true)
     }
 
-    /// Decides for the instances of a view that the callers can reach.
+    /// Computes coverage using only the instances that callers can reach.
     pub fn among(view: &ServiceView, is_reachable: impl Fn(&Instance) -> bool) -> Coverage<'_> {
         let route = view.effective_route();
         let mut groups: Vec<CoveredGroup<'_>> = view
@@ -86,8 +85,8 @@ impl Coverage<'_> {
             }
         }
 
-        // SUSPECT instances count as alive if no level has a READY instance, or if so many are
-        // SUSPECT that they have probably only lost their connection to the registry.
+        // Presume that suspects are alive if nothing is READY, or if there are so many that they've
+        // probably just lost contact with the registry.
         let ready = first_level(&groups, |group| group.ready_capacity);
         let known = first_level(&groups, |group| group.capacity);
         let trusts_suspect = ready == Level::Nothing || should_trust_suspects(&groups, known);
@@ -103,7 +102,7 @@ impl Coverage<'_> {
                 Level::Nothing => 0,
                 _ if group.level != level || capacity == 0 => 0,
                 Level::Weighted => route.weights.get(group.name),
-                // Groups without weight share the calls by capacity.
+                // Fallback groups have no weights, so split traffic by capacity.
                 _ => u32::try_from(capacity).unwrap_or(u32::MAX),
             };
             group.exclude_suspects();
@@ -141,8 +140,7 @@ impl<'a> CoveredGroup<'a> {
         self.members.push(instance);
     }
 
-    /// Removes the SUSPECT instances if the READY ones can carry the group's
-    /// calls.
+    /// Excludes SUSPECT instances if the READY ones can handle the group's traffic.
     fn exclude_suspects(&mut self) {
         if self.ready_capacity * PANIC_THRESHOLD_DIVISOR >= self.capacity {
             self.members
@@ -151,14 +149,13 @@ impl<'a> CoveredGroup<'a> {
     }
 }
 
-/// The first level at which a group has any capacity.
+/// Returns the first level with any capacity.
 fn first_level(groups: &[CoveredGroup<'_>], capacity: impl Fn(&CoveredGroup<'_>) -> u64) -> Level {
     let with_capacity = groups.iter().filter(|group| capacity(group) > 0);
     Destination::among(with_capacity.map(|group| (group, group.level))).level
 }
 
-/// Whether most instances of a level are SUSPECT, probably because they lost their connection to
-/// the registry.
+/// Returns whether so much of a level is SUSPECT that a network partition is the likely cause.
 fn should_trust_suspects(groups: &[CoveredGroup<'_>], level: Level) -> bool {
     let groups_at_level = || groups.iter().filter(|group| group.level == level);
     let members = groups_at_level().flat_map(|group| &group.members);

@@ -1,4 +1,4 @@
-//! The callers of one service, and the order in which a change wakes them.
+//! Wakes a service's subscribers in batches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,24 +8,26 @@ use trimtab_registry::name::ServiceName;
 
 use crate::callers::views::notifier::Notifier;
 
-/// Number of callers that are woken at once. Each other request waits for the updates of so many.
+/// Callers woken per batch, which bounds how many updates an unrelated request can queue behind.
 const WAKE_BATCH: usize = 64;
 
-/// The position of a listener: the port of its client, and a number. So the callers of one
-/// connection are woken together, and their updates need one system call.
+/// A listener's sort key: the client's port and a sequence number. Sorting by port wakes a
+/// connection's streams together, so their updates can share a system call.
 pub(super) type Position = (u16, u64);
 
-/// The callers of a service.
+/// A service's subscribers.
 #[derive(Debug, Default)]
 pub(super) struct Listeners {
     next: u64,
     by_position: BTreeMap<Position, Arc<Listener>>,
-    /// `None` if all were woken since the last change.
+    /// The pass in progress, or `None` if every listener has been woken since the last change.
     pass: Option<Pass>,
 }
 
-/// One pass over the listeners of a service. All changes during it cause one more pass. So each
-/// caller gets a change within the time of one pass, however fast the service changes.
+/// One pass over a service's listeners.
+///
+/// Changes that arrive mid-pass are coalesced into a single rerun, so every caller sees a change
+/// within one pass's duration, however often the service changes.
 #[derive(Debug, Default)]
 struct Pass {
     /// The next listener to wake.
@@ -38,7 +40,7 @@ struct Pass {
 pub(super) struct Listener {
     notifier: Arc<Notifier>,
     pub(super) service: ServiceName,
-    /// Whether it was notified and has not read the view yet.
+    /// Whether the listener has been notified but hasn't read the view yet.
     is_notified: AtomicBool,
 }
 
@@ -64,7 +66,7 @@ impl Listeners {
         self.by_position.is_empty()
     }
 
-    /// Records a change of the service. Returns whether it begins a pass.
+    /// Records a service change. Returns `true` if it starts a new pass.
     pub(super) fn changed(&mut self) -> bool {
         if let Some(pass) = &mut self.pass {
             pass.needs_rerun |= pass.next > Position::default();
@@ -74,7 +76,7 @@ impl Listeners {
         self.pass.is_some()
     }
 
-    /// Wakes the next listeners of the pass. Returns whether there are more.
+    /// Wakes the next batch of listeners. Returns `true` if more remain.
     pub(super) fn wake_batch(&mut self) -> bool {
         let Some(pass) = self.pass.take() else {
             return false;
@@ -104,12 +106,12 @@ impl Listener {
         }
     }
 
-    /// The caller reads the view now, so the next change must notify it.
+    /// Re-enables notifications. Call this just before reading the view.
     pub(super) fn rearm(&self) {
         self.is_notified.swap(false, Ordering::AcqRel);
     }
 
-    /// Notifies the caller once until it reads the view.
+    /// Notifies the caller, unless a notification is already pending.
     pub(super) fn notify(&self) {
         if !self.is_notified.swap(true, Ordering::AcqRel) {
             self.notifier.notify(&self.service);
@@ -130,7 +132,7 @@ mod tests {
         for _ in 0..3 * WAKE_BATCH {
             listeners.add(Arc::new(Listener::new(&service, &notifier)));
         }
-        // Reads the notifications, and returns their number.
+        // Drains and counts the notifications.
         let read = |listeners: &Listeners| {
             listeners
                 .by_position

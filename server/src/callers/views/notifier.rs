@@ -1,4 +1,4 @@
-//! Wakes the task of one watch stream, and queues which services changed.
+//! Per-stream change notifications.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -8,19 +8,19 @@ use futures_util::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
 use trimtab_registry::name::ServiceName;
 
-/// Wakes the task of a watch stream and lists the services that changed. So the cost depends on the
-/// number of changes, not of subscriptions.
+/// Wakes a watch stream's task and tells it which services changed, so that its work scales with
+/// changes rather than subscriptions.
 #[derive(Debug, Default)]
 pub struct Notifier {
     waker: AtomicWaker,
-    /// The port of the client. All streams of a connection have the same one.
+    /// The client's port, which is the same for all streams on a connection.
     pub(super) port: u16,
-    /// Services that changed, the oldest change first. Each is in the list once.
+    /// Changed services, oldest first. Each appears at most once.
     due: Mutex<VecDeque<ServiceName>>,
 }
 
 impl Notifier {
-    /// Creates the notifier for a stream of the client at this address.
+    /// Creates a notifier for a stream from `client`.
     pub fn new(client: SocketAddr) -> Notifier {
         Notifier {
             port: client.port(),
@@ -32,18 +32,18 @@ impl Notifier {
         self.waker.wake();
     }
 
-    /// Adds a service that has changed, and wakes the task.
+    /// Queues a changed service and wakes the task.
     pub fn notify(&self, service: &ServiceName) {
         self.due().push_back(service.clone());
         self.waker.wake();
     }
 
-    /// Sets the task to wake.
+    /// Registers the task to wake.
     pub fn set_waker(&self, context: &Context<'_>) {
         self.waker.register(context.waker());
     }
 
-    /// The service with the oldest change.
+    /// Dequeues the next changed service.
     pub fn pop(&self) -> Option<ServiceName> {
         self.due().pop_front()
     }

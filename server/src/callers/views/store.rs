@@ -1,4 +1,4 @@
-//! The latest view of each service, encoded once and shared by all readers and callers.
+//! Stores each service's latest view and manages subscriptions to it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
@@ -23,34 +23,35 @@ use crate::callers::views::encoded_view::{Published, PublishedView};
 use crate::callers::views::listeners::{Listener, Listeners, Position};
 use crate::callers::views::notifier::Notifier;
 
-/// How often the views of groups are updated if no caller reads them.
+/// How often to refresh stale group views that no caller has read.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The latest views of all services. One thread publishes them; reads do not wait for it.
+/// The latest view of every service. A single thread publishes views, while any thread can read
+/// them concurrently.
 #[derive(Debug)]
 pub struct Views {
     services: DashMap<ServiceName, Arc<WatchedService>>,
     revision: AtomicU64,
-    /// Services whose callers are being woken. No service is in the queue twice.
+    /// Services with callers still to be woken. Each appears at most once.
     wake_queue: Mutex<VecDeque<Arc<WatchedService>>>,
     wake_signal: Notify,
-    /// Changes when a service begins, ends, or allows other namespaces.
+    /// Notified when a service is added or removed, or its allowed namespaces change.
     service_list: watch::Sender<u64>,
-    /// The namespaces that each service allows. A service that allows none has no entry.
+    /// Each service's allowed namespaces, omitting services with none.
     namespaces: DashMap<ServiceName, Vec<SourceNamespace>>,
 }
 
-/// One service, or one watched name of a group: its latest view and its callers.
+/// The latest view and the subscribers for a service or a watched `GROUP.SERVICE` name.
 #[derive(Debug)]
 struct WatchedService {
     latest: RwLock<Arc<Published>>,
     listeners: Mutex<Listeners>,
-    /// For the name of a group, the number of times that the service of the group has changed.
+    /// For a group view, how many times the parent service has changed.
     group_changes: AtomicU64,
     /// The value of `group_changes` when `latest` was computed. If `group_changes` is higher,
     /// `latest` is outdated.
     computed_changes: AtomicU64,
-    /// Held while the view of a group is computed.
+    /// Held while computing a group view.
     computing: Mutex<()>,
 }
 
@@ -74,8 +75,8 @@ impl Views {
         })
     }
 
-    /// Wakes the callers of services that changed, in batches. So the answer to a
-    /// change, and all other requests, do not wait for thousands of callers.
+    /// Wakes the callers of changed services, in batches so that other requests don't queue behind
+    /// thousands of updates.
     pub async fn run(&self) {
         let wake = async {
             loop {
@@ -88,8 +89,8 @@ impl Views {
         tokio::join!(wake, self.refresh_groups());
     }
 
-    /// Updates the views of groups whose callers read nothing. Otherwise each name would keep
-    /// another old view in memory.
+    /// Periodically refreshes group views whose callers have stopped reading, so that they don't
+    /// each pin an old view in memory.
     async fn refresh_groups(&self) {
         loop {
             sleep(REFRESH_INTERVAL).await;
@@ -106,7 +107,7 @@ impl Views {
         }
     }
 
-    /// Wakes the next batch of callers. Returns false if there was none.
+    /// Wakes the next batch of callers. Returns `false` if none were pending.
     pub fn wake_batch(&self) -> bool {
         let Some(watched) = self.wake_queue().pop_front() else {
             return false;
@@ -122,12 +123,12 @@ impl Views {
         self.wake_queue.lock()
     }
 
-    /// The log index up to which the views are current.
+    /// Returns the last log index reflected in the views.
     pub fn revision(&self) -> u64 {
         self.revision.load(Ordering::Acquire)
     }
 
-    /// The latest view of a service, or of one group that is named as `GROUP.SERVICE`.
+    /// Returns the latest view for a service or `GROUP.SERVICE` name.
     pub fn latest(&self, service: &ServiceName) -> Arc<Published> {
         let watched = self.services.get(service);
         match watched.map(|watched| Arc::clone(&watched)) {
@@ -140,16 +141,17 @@ impl Views {
         }
     }
 
-    /// The latest view of a watched name. The view of a group is computed here, not when its
-    /// service changes: a service can have a hundred groups, and the Raft thread publishes the
-    /// changes.
+    /// Returns a watched name's latest view, recomputing it first if it's a stale group view.
+    ///
+    /// Group views are computed on read to keep the work off the Raft thread, since a service can
+    /// have a hundred groups.
     fn read(&self, name: &ServiceName, watched: &WatchedService) -> Arc<Published> {
         if watched.is_stale() {
             let _computing = watched.computing.lock();
             let changes = watched.group_changes.load(Ordering::Acquire);
             let before = watched.latest();
-            // Another reader may have computed the view while this one waited for the lock. And if
-            // a service has this name by now, a group must not replace its view.
+            // Recheck under the lock: another reader may have refreshed the view, or a real service
+            // may have taken this name.
             if watched.is_stale() && !before.is_service() {
                 let callers = watched.listeners().len();
                 watched.advance(self.group_or_absent(name, before.present(), callers));
@@ -159,7 +161,8 @@ impl Views {
         watched.latest()
     }
 
-    /// The view of a group for its callers, with the difference from the one before, or `Absent`.
+    /// Builds a group's next view, with step history from `before`. Returns `Absent` if the group
+    /// doesn't exist.
     fn group_or_absent(
         &self,
         name: &ServiceName,
@@ -181,7 +184,7 @@ impl Views {
         }
     }
 
-    /// The view of the group that is named as `GROUP.SERVICE`.
+    /// Resolves a `GROUP.SERVICE` name to that group's view.
     fn group(&self, name: &ServiceName) -> Option<Arc<Published>> {
         let (group, service) = name.split_group()?;
         let latest = self.services.get(&service)?.latest();
@@ -197,25 +200,28 @@ impl Views {
         existing.map(|entry| entry.key().clone()).collect()
     }
 
-    /// Changes when a service begins, ends, or allows other namespaces.
+    /// Returns a receiver that's notified when a service is added or removed, or its allowed
+    /// namespaces change.
     pub fn service_list(&self) -> watch::Receiver<u64> {
         self.service_list.subscribe()
     }
 
-    /// Subscribes to a service, which need not exist. `notifier` is notified now and after each
-    /// change. A slow caller skips to the latest view: nothing is queued.
+    /// Subscribes to a service, which needn't exist yet.
+    ///
+    /// `notifier` fires immediately and after each change. Views aren't queued, so a slow caller
+    /// skips to the latest one.
     pub fn subscribe(
         self: &Arc<Views>,
         service: &ServiceName,
         notifier: &Arc<Notifier>,
     ) -> Subscription {
         let listener = Arc::new(Listener::new(service, notifier));
-        // An unknown name may be the name of a group. The new entry starts with one pending change,
-        // so that the first read computes the view of that group.
+        // An unknown name may refer to a group, so start the entry out stale to make the first read
+        // compute its view.
         let unknown = || WatchedService::new(1);
 
-        // The listener is added while the entry is locked, so that `forget` does not remove the
-        // entry as unused.
+        // Add the listener while holding the entry lock, so that `forget` can't remove the entry as
+        // unused.
         let entry = self.services.entry(service.clone()).or_insert_with(unknown);
         let watched = Arc::clone(&entry);
         let position = watched.listeners().add(Arc::clone(&listener));
@@ -230,8 +236,7 @@ impl Views {
         }
     }
 
-    /// Publishes the views of the `changed` services, and marks the watched views of their groups
-    /// as outdated.
+    /// Publishes new views for the `changed` services and invalidates their watched group views.
     pub fn publish<'a>(
         &self,
         registry: &Registry,
@@ -246,7 +251,7 @@ impl Views {
                 Some(view) => self.put(service, view),
                 None => {
                     self.end(service, revision);
-                    // No service has this name, but a group may have it as `GROUP.SERVICE`.
+                    // The name may still resolve to a group as `GROUP.SERVICE`.
                     groups.push(service.clone());
                 }
             }
@@ -264,15 +269,15 @@ impl Views {
         }
     }
 
-    /// Whether a service may have instances in this namespace.
+    /// Returns whether `namespace` may register instances of `service`.
     pub fn allows(&self, service: &ServiceName, namespace: &SourceNamespace) -> bool {
         self.namespaces
             .get(service)
             .is_some_and(|allowed| allowed.contains(namespace))
     }
 
-    /// Publishes the namespaces of all services. Allowing or denying a namespace changes no view,
-    /// so [`Views::publish`] would not notice it.
+    /// Publishes every service's allowed namespaces. These can change without any view changing, so
+    /// [`Views::publish`] alone would miss them.
     pub fn publish_namespaces(&self, registry: &Registry) {
         for (service, allowed) in registry.allowed() {
             self.set_namespaces(service, allowed);
@@ -290,7 +295,7 @@ impl Views {
         }
     }
 
-    /// Watched names of groups of a service, also of groups that ended.
+    /// Returns a service's watched `GROUP.SERVICE` names, including groups that were just removed.
     fn watched_groups(
         &self,
         registry: &Registry,
@@ -312,7 +317,7 @@ impl Views {
             .collect()
     }
 
-    /// Publishes all views, after the whole registry was replaced.
+    /// Republishes every view after the whole registry has been replaced.
     pub fn replace(&self, registry: &Registry) {
         let known: Vec<ServiceName> = registry
             .services()
@@ -328,15 +333,14 @@ impl Views {
     }
 
     fn put(&self, service: &ServiceName, view: ServiceView) {
-        // Only this thread publishes, so what is read here is still the latest
-        // when the entry is locked.
+        // Only this thread publishes, so the view can't change before the entry is locked.
         let (latest, callers) = match self.services.get(service) {
             Some(watched) => (Some(watched.latest()), watched.listeners().len()),
             None => (None, 0),
         };
         let before = latest.as_ref().and_then(|published| published.present());
 
-        // The event is logged before callers are woken, so it comes before their acks.
+        // Log before waking callers, so that this event precedes their acks.
         debug!(
             %service,
             revision = view.revision.0,
@@ -345,7 +349,7 @@ impl Views {
             "view published"
         );
 
-        // Only callers need the difference from the view before.
+        // Skip computing the delta if there are no subscribers.
         let base = if callers > 0 { before } else { None };
         let mut published = PublishedView::after(base, view, callers);
         published.share_encoder(before);
@@ -363,8 +367,8 @@ impl Views {
         let absent = || WatchedService::new(0);
         let exists = published.is_service();
         let entry = self.services.entry(service.clone()).or_insert_with(absent);
-        // The view is replaced while the entry is locked, so that the entry is not removed in
-        // between.
+        // Replace the view while holding the entry lock, so that the entry can't be removed
+        // concurrently.
         let before = entry.replace(published);
         let watched = Arc::clone(&entry);
         drop(entry);
@@ -375,11 +379,11 @@ impl Views {
                 .send_modify(|count| *count = count.wrapping_add(1));
         }
 
-        // Freeing a large view takes time, so the old view is dropped after all locks are released.
+        // Freeing a large view is slow, so drop the old one after releasing all locks.
         drop(before);
     }
 
-    /// Queues the callers of a name to be woken, unless the name is in the queue already.
+    /// Queues an entry's callers to be woken, unless it's already queued.
     fn wake(&self, watched: Arc<WatchedService>) {
         let has_started = watched.listeners().changed();
         if has_started {
@@ -388,7 +392,7 @@ impl Views {
         }
     }
 
-    /// Removes a name without a service and without callers.
+    /// Removes an entry if it has no subscribers and isn't an existing service.
     fn forget(&self, service: &ServiceName) {
         self.services.remove_if(service, |_, watched| {
             watched.listeners().is_empty() && !watched.latest().is_service()
@@ -396,9 +400,10 @@ impl Views {
     }
 }
 
-/// Continues after the tasks that are ready now. `yield_now` may continue before them. Then the
-/// next batch would be woken too early, and the run queue would grow until it has the tasks of all
-/// callers.
+/// Yields to the back of the run queue.
+///
+/// `yield_now` may resume ahead of other ready tasks. That would wake the next batch too early,
+/// eventually filling the run queue with every caller's task.
 async fn requeue() {
     let mut has_waited = false;
     poll_fn(|context| {
@@ -424,7 +429,7 @@ impl WatchedService {
         })
     }
 
-    /// Whether the view of the group must be computed.
+    /// Returns whether the group view needs to be recomputed.
     fn is_stale(&self) -> bool {
         let computed = self.computed_changes.load(Ordering::Acquire);
         computed < self.group_changes.load(Ordering::Acquire)
@@ -440,8 +445,7 @@ impl WatchedService {
         mem::replace(&mut *latest, Arc::new(published))
     }
 
-    /// Replaces an older view of a group. Does nothing if a service has taken the name in the
-    /// meantime.
+    /// Installs a newer group view, unless a service has taken the name in the meantime.
     fn advance(&self, published: Published) {
         let mut latest = self.latest.write();
         if latest.revision() < published.revision() && !latest.is_service() {
@@ -457,15 +461,14 @@ impl WatchedService {
 // === impl Subscription ===
 
 impl Subscription {
-    /// The latest view. The notifier is notified when it changes.
+    /// Returns the latest view and rearms the notification for the next change.
     pub fn latest(&self) -> Arc<Published> {
-        // The listener is rearmed before the view is read. In the other order, a change between the
-        // two steps would be neither read nor notified.
+        // Rearm before reading, or a change between the two steps would be missed.
         self.listener.rearm();
         self.views.read(&self.listener.service, &self.watched)
     }
 
-    /// Notifies the caller although nothing changed.
+    /// Forces a notification, even if nothing has changed.
     pub fn notify(&self) {
         self.listener.notify();
     }

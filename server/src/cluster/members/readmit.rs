@@ -1,7 +1,7 @@
-//! Replaces a member that lost its data by the same replica with a new data directory.
+//! Readmits a member that lost its data, with the same ID and a new data directory.
 //!
-//! Each step follows from the members and from the answer of the replica. So a repeated request
-//! continues where an earlier one ended.
+//! The remaining steps are derived from the current membership and the replica's `Identify`
+//! response, so a retry resumes where the previous attempt stopped.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::raft::conf_change::{Change, ChangeError};
 use crate::raft::error::ProposeError;
 use crate::raft::membership::{Member, Membership};
 
-/// Removes the member with the lost disk, and adds the waiting replica as a learner. Runs on the
+/// Removes the member whose disk was lost and adds the waiting replica as a learner. Runs on the
 /// leader.
 pub(super) async fn readmit(
     cluster: Arc<Cluster>,
@@ -29,8 +29,8 @@ pub(super) async fn readmit(
 
     let mut steps = Vec::new();
     if !is_running_with_disk(&cluster, id, old_disk).await {
-        // The old member is removed only after the replica with the new data directory has
-        // answered. So a mistaken request does not remove a member that is merely down.
+        // Find the replacement before removing the old member, so that a mistaken request can't
+        // remove a member that is merely down.
         let member = find_waiting_replica(&cluster, &known.membership, &request).await?;
         let lost_disk = old_disk.filter(|disk_id| *disk_id != member.disk_id);
         if let Some(disk_id) = lost_disk {
@@ -39,8 +39,8 @@ pub(super) async fn readmit(
         steps.push(Change::Add { id, member });
     } else if !known.is_learner(id) {
         return Err(Status::failed_precondition(format!(
-            "replica {id} runs with its data and has a vote, so it needs no readmission. To \
-             replace its data, first start it with an empty data directory"
+            "replica {id} is a running voter with its data intact and doesn't need readmission. \
+             To replace its data, first restart it with an empty data directory"
         )));
     }
 
@@ -55,7 +55,7 @@ pub(super) async fn readmit(
     })
 }
 
-/// Whether a member answers, and has this disk id.
+/// Returns whether member `id` is reachable and reports the given disk ID.
 async fn is_running_with_disk(cluster: &Cluster, id: ReplicaId, disk_id: Option<u64>) -> bool {
     if id == cluster.id {
         return true;
@@ -64,7 +64,7 @@ async fn is_running_with_disk(cluster: &Cluster, id: ReplicaId, disk_id: Option<
     response.is_ok_and(|response| Some(response.disk_id) == disk_id)
 }
 
-/// The address and the new disk id of the replica, if it can be added.
+/// Returns the waiting replica's address and new disk ID, after checking that it can be added.
 async fn find_waiting_replica(
     cluster: &Cluster,
     known: &Membership,
@@ -74,16 +74,16 @@ async fn find_waiting_replica(
     let address = match (cluster.peers.address(id), known.former_address(id)) {
         _ if !request.address.is_empty() => request.address.clone(),
         (Some(address), _) => address,
-        // The configured address comes first, because the replica may have moved since the log
-        // recorded its address.
+        // Prefer the configured address, since the replica may have moved after its address was
+        // recorded in the log.
         (None, Some(former)) => cluster
             .peers
             .configured_address(id)
             .unwrap_or(former.to_owned()),
         (None, None) => {
             return Err(Status::not_found(format!(
-                "replica {id} is no member of this cluster, and no former one. To add it: trimtab \
-                 cluster add HOST:PORT"
+                "replica {id} is not a current or former member of this cluster. To add it: \
+                 trimtab cluster add HOST:PORT"
             )));
         }
     };
@@ -91,8 +91,8 @@ async fn find_waiting_replica(
     let (found, member) = identify_new_replica(cluster, &address).await?;
     if found != id {
         return Err(Status::failed_precondition(format!(
-            "replica {found} answers at {address}, not replica {id}. If DNS has an old record, \
-             repeat the command later. Otherwise name the right address with --address"
+            "expected replica {id} at {address}, but found replica {found}. Retry later if the \
+             DNS record is stale, or pass the correct --address"
         )));
     }
     if known.was_removed(member.disk_id) {

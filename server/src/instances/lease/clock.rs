@@ -1,10 +1,11 @@
-//! The clock of leases. It stops while this process does not run.
+//! The lease clock, which stops while this process is paused.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-/// A moment in lease time: nanoseconds that a [`LeaseClock`] has run, plus one, so that an `Option`
-/// needs no more memory.
+/// An instant on a [`LeaseClock`].
+///
+/// Stored as elapsed nanoseconds plus one, so that `Option<LeaseTime>` takes no extra space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseTime(NonZeroU64);
 
@@ -15,24 +16,23 @@ impl Default for LeaseTime {
 }
 
 impl LeaseTime {
-    /// The moment after this duration.
+    /// Returns `self + duration`, saturating on overflow.
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(nanos))
     }
 
-    /// Time since `earlier`; zero if it is not earlier.
+    /// Returns the time elapsed since `earlier`, saturating at zero.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.get().saturating_sub(earlier.0.get()))
     }
 }
 
-/// Counts lease time.
+/// A monotonic clock that advances by at most `step_max` per step.
 ///
-/// A process that was stopped for a minute received no keepalives in that minute, although the
-/// instances sent them. So each step of this clock counts at most `step_max`, however long it took.
-/// Leases may live longer than their TTL, never shorter.
+/// A paused process can't receive the keepalives that instances send, so the pause must not count
+/// against their leases. As a result, a lease may outlive its TTL but never expires early.
 #[derive(Clone, Debug)]
 pub struct LeaseClock {
     now: LeaseTime,
@@ -40,10 +40,11 @@ pub struct LeaseClock {
 }
 
 impl LeaseClock {
-    /// Twice [`crate::instances::lease::lessor_task::CHECK_INTERVAL`], to allow for usual delays.
+    /// The default step limit: twice [`crate::instances::lease::lessor_task::CHECK_INTERVAL`], to
+    /// allow for scheduling delays.
     pub const STEP_MAX: Duration = Duration::from_millis(200);
 
-    /// Creates a clock at zero.
+    /// Creates a clock that starts at zero.
     pub fn new(step_max: Duration) -> Self {
         Self {
             now: LeaseTime::default(),
@@ -55,7 +56,7 @@ impl LeaseClock {
         self.now
     }
 
-    /// Moves the clock. `elapsed` is the real time since the last step.
+    /// Advances the clock by `elapsed`, capped at `step_max`, and returns the new time.
     pub fn advance(&mut self, elapsed: Duration) -> LeaseTime {
         self.now = self.now.after(elapsed.min(self.step_max));
         self.now

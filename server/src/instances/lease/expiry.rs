@@ -1,4 +1,4 @@
-//! Decides which leases become SUSPECT, are revived, or expire (pure).
+//! Decides which leases become suspect, are revived or expire (pure).
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -17,36 +17,39 @@ use super::mass_expiry_guard::MassExpiry;
 use super::state::{LeaderTerm, Lease, LeaseGrant, NextAction, NextCheck, Staleness};
 use super::table::LeaseTable;
 
-/// Maximum number of leases that one call of [`Leases::propose`] checks. To check so many takes
-/// some ten milliseconds. After an election all leases must be checked; later calls check the rest.
+/// Maximum number of leases checked per call to [`Leases::propose`], which takes tens of
+/// milliseconds. After an election, every lease needs checking, so the work is spread over several
+/// calls.
 const CHECKS_PER_TICK_MAX: usize = 16_384;
 
-/// Maximum number of leases in one proposed command. Applying it takes about a millisecond, which
-/// delays all other changes.
+/// Maximum number of leases per command. Applying a full command blocks other changes for about a
+/// millisecond.
 pub(super) const LEASES_PER_COMMAND_MAX: usize = 512;
 
-/// The leases of all instances. Each replica keeps all leases, because any replica may become the
-/// leader. Only the leader proposes expiries.
+/// The leases of all instances.
+///
+/// Only the leader proposes expiries, but every replica tracks every lease so that it can take
+/// over.
 #[derive(Debug, Default)]
 pub struct Leases {
     settings: LeaseSettings,
-    /// The term in which this replica leads.
+    /// The current Raft term, if this replica is the leader.
     leading: Option<u64>,
     leader_term: LeaderTerm,
-    /// All leases with the time of their next check. A regular keepalive does not move that time.
-    /// The check itself finds that the lease was renewed, and schedules the next check.
+    /// All leases, each with its next scheduled check. Routine keepalives don't touch the schedule:
+    /// the check notices the renewal and reschedules itself.
     pub(super) leases: LeaseTable,
-    /// Number of leases that are SUSPECT in the applied state.
+    /// Number of leases that are suspect in the applied state.
     suspects: usize,
-    /// Leases of instances whose address another process registered later.
+    /// Leases whose address has since been registered by another process.
     reused: BTreeSet<LeaseKey>,
     pub(super) stats: HashMap<ServiceName, ExpiryStats>,
-    /// Services with leases that are due for removal, or with mass-expiry protection.
+    /// Services that have leases due for removal or are under mass-expiry protection.
     pub(super) unsettled: BTreeSet<ServiceName>,
 }
 
 impl Leases {
-    /// Creates a follower without leases.
+    /// Creates an empty set of leases in the follower role.
     pub fn new(settings: LeaseSettings) -> Self {
         Self {
             settings,
@@ -58,7 +61,7 @@ impl Leases {
         self.leases.len()
     }
 
-    /// Number of leases that are SUSPECT in the applied state.
+    /// Returns the number of leases that are suspect in the applied state.
     pub fn suspects(&self) -> usize {
         self.suspects
     }
@@ -67,8 +70,10 @@ impl Leases {
         self.leases.is_empty()
     }
 
-    /// Applies an event of the log. This method must be called before the proposer gets its answer:
-    /// an instance may send a keepalive as soon as it knows its lease.
+    /// Updates the leases from an applied event.
+    ///
+    /// Call this before responding to the proposer, because an instance may send a keepalive as
+    /// soon as it receives its lease.
     pub fn observe(&mut self, now: LeaseTime, event: &Event) {
         match event {
             Event::LeaseGranted {
@@ -103,8 +108,8 @@ impl Leases {
         }
     }
 
-    /// Replaces all leases after a start, or after a snapshot was installed. Each lease counts as
-    /// renewed now.
+    /// Rebuilds the leases from `registry` on startup or after installing a snapshot, treating each
+    /// as renewed at `now`.
     pub fn reset(&mut self, now: LeaseTime, registry: &Registry) {
         *self = Self {
             leading: self.leading,
@@ -130,8 +135,9 @@ impl Leases {
         }
     }
 
-    /// Starts to lead in `term`. Each lease has a full TTL from now, unless another process
-    /// registered the address of the instance.
+    /// Becomes the leader for `term`.
+    ///
+    /// Every lease gets a full TTL from `now`, unless another process has registered its address.
     pub fn become_leader(&mut self, now: LeaseTime, term: u64) {
         self.become_follower();
         self.leading = Some(term);
@@ -141,13 +147,14 @@ impl Leases {
         }
     }
 
-    /// Leases of instances whose address another process registered later. These leases need a
-    /// keepalive soon, also after each change of the leader.
+    /// Returns the leases whose address has since been registered by another process.
+    ///
+    /// These must be renewed within `address_grace`, and again after every leader change.
     pub fn with_reused_address(&self) -> &BTreeSet<LeaseKey> {
         &self.reused
     }
 
-    /// Stops leading. All mass-expiry protections end.
+    /// Steps down as the leader, canceling any mass-expiry protection.
     pub fn become_follower(&mut self) {
         self.leading = None;
         self.leader_term.number += 1;
@@ -156,16 +163,17 @@ impl Leases {
                 continue;
             };
             for key in stats.reset() {
-                // A due lease has no scheduled check. It gets the earliest possible time, so that
-                // this replica checks it first if it leads again.
+                // Due leases have no scheduled check. Put them at the front of the queue in case
+                // this replica is reelected.
                 self.leases.check_at(&key, LeaseTime::default());
             }
         }
     }
 
-    /// Renews leases whose keepalives came through replica `via`. Returns the keys of the leases
-    /// that do not exist. That result is reliable only on the leader, because a follower may not
-    /// have applied every acknowledged registration yet.
+    /// Renews leases whose keepalives arrived through replica `via`, and returns the unknown keys.
+    ///
+    /// The result is only reliable on the leader, because a follower may not have applied every
+    /// acknowledged registration yet.
     pub fn renew(&mut self, now: LeaseTime, via: ReplicaId, keys: &[LeaseKey]) -> Vec<LeaseKey> {
         let mut lost = Vec::new();
         for key in keys {
@@ -173,8 +181,8 @@ impl Leases {
                 lost.push(key.clone());
                 continue;
             };
-            // Most keepalives change only the time of the last keepalive, so they skip the update
-            // of the statistics.
+            // Fast path: most keepalives only update the renewal time and don't affect the
+            // statistics.
             if lease.is_steady(self.leader_term, via) {
                 lease.renew(now, via);
                 continue;
@@ -182,8 +190,7 @@ impl Leases {
 
             let was_stale = lease.is_stale();
             self.update(key, |lease| lease.renew(now, via));
-            // A silent lease may have to be revived, which must not wait for its next scheduled
-            // check.
+            // A stale lease may need reviving, so check it immediately.
             if was_stale {
                 self.leases.check_at(key, now);
             }
@@ -191,19 +198,19 @@ impl Leases {
         lost
     }
 
-    /// The keepalive streams of these leases at replica `via` broke. A lease is not affected if its
-    /// last keepalive came through another replica.
+    /// Starts the grace period for leases whose keepalive stream to replica `via` broke.
+    ///
+    /// Leases that were last renewed through a different replica are unaffected.
     pub fn on_stream_closed(&mut self, now: LeaseTime, via: ReplicaId, keys: &[LeaseKey]) {
         for key in keys {
             self.require_renewal(key, now.after(self.settings.break_grace), Some(via));
         }
     }
 
-    /// The next command to propose, if there is one. Call this method again soon, because the size
-    /// of a command is limited and more changes may be waiting.
+    /// Returns the next command to propose, if any.
     ///
-    /// A lease in a proposed command is not checked again until an event reports the result, or
-    /// until `retry` has passed.
+    /// Commands are limited in size, so call this again promptly in case more changes are pending.
+    /// A lease isn't proposed again until the command is applied or `retry` has elapsed.
     pub fn propose(&mut self, now: LeaseTime) -> Option<Command> {
         let mut changes = ExpireLeases {
             term: self.leading?,
@@ -222,7 +229,7 @@ impl Leases {
             .collect()
     }
 
-    /// The leases whose removal this protection delays.
+    /// Returns the leases whose removal `protection` is delaying.
     pub(crate) fn delayed_by(&self, protection: &MassExpiry) -> Vec<LeaseKey> {
         match self.stats.get(&protection.service) {
             Some(stats) => stats.due_in(&protection.scope),
@@ -239,8 +246,8 @@ impl Leases {
         self.reused.insert(key);
     }
 
-    /// Sets the deadline `by` for the next keepalive of a lease. If the next check of the lease is
-    /// later than that deadline, the check is moved to the deadline.
+    /// Requires a keepalive before the deadline `by`, bringing the lease's next check forward if
+    /// necessary.
     fn require_renewal(&mut self, key: &LeaseKey, by: LeaseTime, via: Option<ReplicaId>) {
         let mut is_sooner = false;
         self.update(key, |lease| {
@@ -290,14 +297,15 @@ impl Leases {
         }
     }
 
-    /// Changes a lease and checks it now, as its deadline may be earlier.
+    /// Modifies a lease and schedules an immediate check, since its deadline may have moved
+    /// earlier.
     fn change(&mut self, now: LeaseTime, key: &LeaseKey, change: impl FnOnce(&mut Lease)) {
         self.update(key, change);
         self.leases.check_at(key, now);
     }
 
-    /// Changes a lease, and the statistics with it. A lease that was due for removal is checked
-    /// again.
+    /// Modifies a lease, keeping the statistics in sync. If it was due for removal, schedules
+    /// another check.
     fn update(&mut self, key: &LeaseKey, change: impl FnOnce(&mut Lease)) {
         let Some(lease) = self.leases.get_mut(key) else {
             return;
@@ -326,8 +334,8 @@ impl Leases {
         }
     }
 
-    /// Checks the leases whose time has come. Adds suspicions and revivals to `changes`, and marks
-    /// expired leases as due for removal.
+    /// Runs the checks scheduled up to `now`, adding suspect and revived leases to `changes` and
+    /// marking expired ones as due for removal.
     fn check_due(&mut self, now: LeaseTime, changes: &mut ExpireLeases) {
         for _ in 0..CHECKS_PER_TICK_MAX {
             if changes.len() >= LEASES_PER_COMMAND_MAX {
@@ -337,8 +345,8 @@ impl Leases {
                 return;
             };
 
-            // `update` moves a lease into the current leader term, even with an empty change.
-            // Otherwise a new leader would judge the lease by a keepalive from before its term.
+            // The no-op update moves the lease into the current term, so that a new leader doesn't
+            // measure the TTL from before its election.
             self.update(&key, |_| {});
             let Some(lease) = self.leases.get(&key) else {
                 continue;
@@ -358,8 +366,7 @@ impl Leases {
         }
     }
 
-    /// Adds the due leases to `changes`, as far as mass-expiry protection and the size of a command
-    /// allow.
+    /// Adds due leases to `changes`, subject to mass-expiry protection and the command size limit.
     fn expire_due(&mut self, now: LeaseTime, changes: &mut ExpireLeases) {
         let unsettled: Vec<ServiceName> = self.unsettled.iter().cloned().collect();
         for service in unsettled {
@@ -397,7 +404,7 @@ impl Leases {
         stats.add_due(lease.stats_entry().domain, since, lease.ttl(), key);
     }
 
-    /// Records that a change of a lease was proposed. An event will report the result.
+    /// Marks a lease as having a proposal in flight, and schedules a retry in case it is lost.
     fn track_proposal(&mut self, now: LeaseTime, key: &LeaseKey, mark: impl FnOnce(&mut Lease)) {
         self.leases.check_at(key, now.after(self.settings.retry));
         self.update(key, mark);

@@ -1,4 +1,4 @@
-//! Counts the leases of a service by zone and replica, and those that are due.
+//! Per-service lease statistics for mass-expiry protection, broken down by zone and replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,33 +11,31 @@ use super::LeaseSettings;
 use super::clock::LeaseTime;
 use crate::instances::lease::mass_expiry_guard::{MassExpiry, Scope, Tally};
 
-/// How a lease is counted.
+/// One lease's contribution to the statistics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StatsEntry {
-    /// The failure domain in which the lease counts. `None` if its removal is expected, or already
-    /// proposed.
+    /// The lease's failure domain, or `None` if it is draining or its removal is already proposed.
     pub(crate) domain: Option<FailureDomain>,
-    /// Whether the keepalives of the lease have stopped.
+    /// Whether the instance has stopped sending keepalives.
     pub(crate) stale: bool,
 }
 
-/// Failure domain: leases of one service with the same zone, whose keepalives came through the same
-/// replica.
+/// A service's leases that share a zone and are renewed through the same replica.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FailureDomain {
     pub(crate) zone: Zone,
     pub(crate) source: KeepaliveSource,
 }
 
-/// The replica through which the last keepalive came.
+/// The replica that received a lease's latest keepalive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct KeepaliveSource(ReplicaId);
 
 impl KeepaliveSource {
-    /// The lease was granted in this leader term, and has had no keepalive yet. The value is free,
-    /// because no replica has the id 0.
+    /// The lease was granted in this term and hasn't been renewed yet. Zero is safe as a sentinel
+    /// because it is never a replica ID.
     pub(crate) const NONE_YET: Self = Self(ReplicaId::NONE);
-    /// The lease is from an earlier leader term, and has had no keepalive in this one.
+    /// The lease predates this term and hasn't been renewed during it.
     pub(crate) const NONE_IN_TERM: Self = Self(ReplicaId(u64::MAX));
 
     pub(crate) fn via_replica(replica: ReplicaId) -> Self {
@@ -55,8 +53,8 @@ impl FailureDomain {
         self.scopes().any(|other| other == *scope)
     }
 
-    /// The scopes in which the leases of this domain count: the service, the zone if there is one,
-    /// and the source of the keepalives if it is known.
+    /// Returns the scopes that contain this domain: the service, plus the zone and keepalive source
+    /// if known.
     fn scopes(&self) -> impl Iterator<Item = Scope> {
         let by_replica = match self.source {
             KeepaliveSource::NONE_IN_TERM => Some(Scope::NoKeepaliveInTerm),
@@ -70,11 +68,11 @@ impl FailureDomain {
     }
 }
 
-/// Mass-expiry protection of one scope: active, or timed out.
+/// Mass-expiry protection for one scope, which may have timed out.
 #[derive(Clone, Copy, Debug)]
 struct Protection {
     since: LeaseTime,
-    /// Time since which the number of silent leases is below the limits again.
+    /// When the number of stale leases dropped back below the threshold.
     recovered_at: Option<LeaseTime>,
 }
 
@@ -84,20 +82,21 @@ impl Protection {
     }
 }
 
-/// Counts the leases of one service.
+/// Lease statistics for one service.
 ///
-/// Instances that are lost together are all silent before the first one is due for removal: SUSPECT
-/// comes at two thirds of the TTL, and their last keepalives are at most one third apart. So
-/// mass-expiry protection looks at the silent leases, not at those that are due.
+/// Mass-expiry protection counts stale leases rather than expired ones, which lets it see the whole
+/// outage before the first removal. Instances that fail together sent their last keepalives within
+/// a third of the TTL of each other and become suspect after two thirds, so all are stale by the
+/// time the first expires.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiryStats {
     leases: u32,
     tallies: BTreeMap<Scope, Tally>,
-    /// Leases that are due for removal, each with the time at which it became due.
+    /// Leases due for removal, ordered by when they became due.
     due: BTreeMap<Option<FailureDomain>, BTreeSet<(LeaseTime, LeaseKey)>>,
     protections: BTreeMap<Scope, Protection>,
-    /// The longest TTL of the leases that are due. A living instance needs this time to send a
-    /// keepalive after the network is back.
+    /// The longest TTL among the due leases, which is how long a live instance may take to send a
+    /// keepalive once the network recovers.
     longest_ttl: Duration,
 }
 
@@ -112,7 +111,7 @@ impl ExpiryStats {
         self.decrement(stats_entry);
     }
 
-    /// Changes how a lease is counted. The lease must not be due.
+    /// Replaces a lease's entry. The lease must not be due for removal.
     pub(crate) fn replace(&mut self, before: &StatsEntry, after: &StatsEntry) {
         self.decrement(before);
         self.count(after);
@@ -182,7 +181,7 @@ impl ExpiryStats {
         self.due.values().map(BTreeSet::len).sum()
     }
 
-    /// The leases of a scope that are due for removal.
+    /// Returns the leases in `scope` that are due for removal.
     pub(crate) fn due_in(&self, scope: &Scope) -> Vec<LeaseKey> {
         let mut keys = Vec::new();
         for (domain, due) in &self.due {
@@ -193,12 +192,12 @@ impl ExpiryStats {
         keys
     }
 
-    /// Whether no lease is due and no protection is active.
+    /// Returns `true` if there are no due leases or protections.
     pub(crate) fn is_idle(&self) -> bool {
         self.due.is_empty() && self.protections.is_empty()
     }
 
-    /// Removes all protections. Returns the leases that were due.
+    /// Clears all protections and returns the leases that were due for removal.
     pub(crate) fn reset(&mut self) -> Vec<LeaseKey> {
         self.protections.clear();
         self.longest_ttl = Duration::ZERO;
@@ -206,8 +205,8 @@ impl ExpiryStats {
         due.map(|(_, key)| key).collect()
     }
 
-    /// Takes at most `count` leases to remove now: leases without active protection, and leases
-    /// that were delayed for the maximum time.
+    /// Takes up to `count` due leases that are either unprotected or have been delayed for the
+    /// maximum time.
     pub(crate) fn take_due(
         &mut self,
         now: LeaseTime,
@@ -239,7 +238,7 @@ impl ExpiryStats {
         taken
     }
 
-    /// Whether one of the scopes of a failure domain has a protection that has not timed out.
+    /// Returns `true` if any scope containing `domain` is under active protection.
     fn is_protected(
         &self,
         domain: &FailureDomain,
@@ -252,7 +251,7 @@ impl ExpiryStats {
             .any(|protection| protection.times_out_at(settings) > now)
     }
 
-    /// Starts and ends protections.
+    /// Starts or lifts protection for each scope, based on its current tally.
     fn update_protections(&mut self, now: LeaseTime, settings: &LeaseSettings) {
         if settings.mass_expiry_hold.is_zero() {
             return;
@@ -287,16 +286,16 @@ impl ExpiryStats {
             let has_timed_out = protection.times_out_at(settings) <= now;
             if is_mass_loss {
                 protection.recovered_at = None;
-                // A protection without due leases delays nothing, so it ends. But a protection that
-                // has timed out stays, so that the same loss does not start another one.
+                // Lift the protection if it has nothing left to delay. Keep one that has timed out,
+                // though, so that the same outage can't trigger it again.
                 if !has_due_leases && !has_timed_out {
                     self.protections.remove(&scope);
                 }
                 continue;
             }
 
-            // The loss is below the limits again. The protection stays for the longest TTL, so that
-            // the remaining instances have time to send a keepalive.
+            // The scope is back below the threshold. Protect it for one more TTL, so that the
+            // remaining instances have time to send a keepalive.
             let recovered_at = *protection.recovered_at.get_or_insert(now);
             if has_timed_out || !has_due_leases || recovered_at.after(self.longest_ttl) <= now {
                 self.protections.remove(&scope);
@@ -304,8 +303,8 @@ impl ExpiryStats {
         }
     }
 
-    /// Lists the active protections. A protection is left out if all the leases that it delays are
-    /// already listed under earlier protections.
+    /// Returns the active protections, omitting any whose leases are all covered by earlier
+    /// entries.
     pub(crate) fn mass_expiries(
         &self,
         service: &ServiceName,
@@ -353,7 +352,7 @@ impl ExpiryStats {
     }
 }
 
-/// The scopes that all failure domains share, except `known`.
+/// Returns the scopes shared by all `domains`, other than `known` and the service itself.
 fn common_scopes<'a>(
     known: &Scope,
     mut domains: impl Iterator<Item = &'a FailureDomain>,

@@ -1,4 +1,4 @@
-//! Forwards keepalives from a follower to the leader, many in one message.
+//! Batches keepalives on a follower and forwards them to the leader.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,29 +17,28 @@ use crate::raft::serving::Serving;
 use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::Peers;
 
-/// Time in which a follower collects keepalives for one message to the leader.
+/// How long a follower collects keepalives before sending a batch.
 const BATCH_WINDOW: Duration = Duration::from_millis(20);
-/// Capacity of the queue of messages to forward. While it is full, keepalive streams and their
-/// instances wait.
+/// Capacity of the forwarding queue. A full queue applies backpressure to the keepalive streams.
 const QUEUE_MAX: usize = 4_096;
-/// Maximum number of leases in one message to the leader.
+/// Number of leases at which a batch is considered full.
 const BATCH_MAX: usize = 10_000;
-/// Timeout for the delivery of a batch to a leader; longer than an election. After it, the
-/// instances have to use another replica.
+/// Timeout for delivering a batch, long enough to outlast an election. On timeout, the instances
+/// must try another replica.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause before a batch is sent to the same leader again.
+/// Backoff before retrying a batch against the same leader.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// A message from a keepalive stream to the leader.
 #[derive(Debug)]
 pub enum ForwardRequest {
-    /// Keepalives of these leases. The answer has the leases that are lost.
+    /// Renews these leases. The response lists those that no longer exist.
     Renewed(Vec<LeaseKey>, oneshot::Sender<Vec<LeaseKey>>),
-    /// The keepalive stream of these leases broke.
+    /// Reports that the keepalive stream for these leases broke.
     Broken(Vec<LeaseKey>),
 }
 
-/// Sends to the [`Forwarder`].
+/// The sending half of the [`Forwarder`]'s queue.
 pub type ForwardSender = mpsc::Sender<ForwardRequest>;
 
 /// Forwards keepalives to the leader.
@@ -51,7 +50,7 @@ pub fn forwarder() -> (ForwardSender, Forwarder) {
     (sender, Forwarder(receiver))
 }
 
-/// Keepalives of many streams, for one message.
+/// Keepalives from multiple streams, sent to the leader in a single request.
 #[derive(Debug, Default)]
 struct Batch {
     renewed: Vec<LeaseKey>,
@@ -59,7 +58,7 @@ struct Batch {
     waiting: Vec<WaitingStream>,
 }
 
-/// A stream that waits to learn which of its leases are lost.
+/// A stream waiting to learn which of its leases no longer exist.
 #[derive(Debug)]
 struct WaitingStream {
     leases: Vec<LeaseKey>,
@@ -69,7 +68,7 @@ struct WaitingStream {
 impl Batch {
     fn add(&mut self, forwarded: ForwardRequest) {
         match forwarded {
-            // The stream has ended, so nobody waits for the answer, and its keepalives are dropped.
+            // Discard keepalives from streams that have already closed.
             ForwardRequest::Renewed(_, response_tx) if response_tx.is_closed() => {}
             ForwardRequest::Renewed(leases, response_tx) => {
                 self.renewed.extend(leases.iter().cloned());
@@ -97,14 +96,14 @@ impl Batch {
                 .into_iter()
                 .filter(|lease| lost.contains(lease))
                 .collect();
-            // Sending fails only if the stream has ended, and then nobody needs the answer.
+            // Sending only fails if the stream has closed and no longer needs a response.
             let _ = response_tx.send(lost_of_stream);
         }
     }
 }
 
 impl Forwarder {
-    /// Runs until all keepalive streams have ended.
+    /// Forwards batches until every sender is dropped.
     pub async fn run(mut self, lessor: Arc<LessorTask>, handle: Handle, peers: Peers) {
         while let Some(first) = self.0.recv().await {
             let batch = self.gather(first).await;
@@ -135,9 +134,10 @@ impl Forwarder {
     }
 }
 
-/// Sends one batch to the leader. If the leader changes meanwhile, the batch goes to the new
-/// leader, as the old leader may hang. Returns the leases that are lost, or `None` if no leader
-/// accepted the batch in time.
+/// Sends a batch to the leader and returns the lost leases, or `None` on timeout.
+///
+/// If the leader changes, the in-flight attempt is abandoned in favor of the new leader, since the
+/// old one may never respond.
 async fn deliver(
     batch: &Batch,
     lessor: &LessorTask,
@@ -155,8 +155,8 @@ async fn deliver(
     let delivered = async {
         loop {
             let known = Leadership::new(&status.borrow_and_update());
-            // An instance may reach no other replica. So its keepalives are forwarded even if this
-            // replica does not serve.
+            // Forward keepalives even when this replica isn't serving, because it may be the only
+            // one that an instance can reach.
             let leader = match handle.health().borrow().serving {
                 Serving::Yes => known.leader.filter(|leader| *leader != handle.id()),
                 Serving::No { leader } => Some(leader),
@@ -176,11 +176,11 @@ async fn deliver(
     timeout(TIMEOUT, delivered).await.ok()
 }
 
-/// The part of the consensus status that decides where a batch goes.
+/// The consensus state that determines where to send a batch.
 #[derive(Clone, Copy, PartialEq)]
 struct Leadership {
     leader: Option<ReplicaId>,
-    /// Whether this replica leads and has applied all leases.
+    /// Whether this replica is the leader and has applied every lease.
     is_caught_up_leader: bool,
 }
 
@@ -196,14 +196,13 @@ impl Leadership {
 async fn changed_from(known: Leadership, status: &mut watch::Receiver<ConsensusStatus>) {
     let changed = status.wait_for(|status| Leadership::new(status) != known);
     if changed.await.is_err() {
-        // Consensus has ended, so the leadership never changes again. Returning would make the loop
-        // in `deliver` spin.
+        // Raft has stopped, so leadership will never change. Returning would make `deliver` spin.
         std::future::pending().await
     }
 }
 
-/// Renews the leases here if this replica leads, else at `leader`. `None` if the batch was not
-/// accepted.
+/// Renews the batch locally if this replica is the leader, and otherwise sends it to `leader`.
+/// Returns the lost leases, or `None` if the attempt failed.
 async fn try_deliver(
     leader: Option<ReplicaId>,
     request: &ForwardKeepalivesRequest,

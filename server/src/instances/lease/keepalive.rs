@@ -1,4 +1,4 @@
-//! The keepalive streams of this replica: their leases, and the instances that have to retire.
+//! Tracks this replica's keepalive streams, the leases they renew and the notices to send on them.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -27,12 +27,12 @@ mod draining;
 pub mod expired_instances;
 mod takeovers;
 
-/// Id of an open keepalive stream of this replica.
+/// Identifies an open keepalive stream on this replica.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub struct StreamId(u64);
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("this replica cannot reach a leader; send keepalives to another one")]
+#[error("this replica cannot reach a leader; send keepalives to another replica")]
 pub struct NoLeader;
 
 #[derive(Debug)]
@@ -42,32 +42,32 @@ pub struct KeepaliveStreams {
     streams: Mutex<Streams>,
     forwarder: ForwardSender,
     notices: watch::Sender<u64>,
-    /// Revision of the newest route that an operator made.
+    /// Revision of the latest route change, not counting a service's initial route.
     routed: watch::Sender<u64>,
 }
 
-/// The stream that renews each lease, and the instances that have to retire.
+/// Tracks which stream renews each lease, and which instances must drain or retire.
 #[derive(Debug, Default)]
 struct Streams {
-    /// The id of the stream that was opened last.
+    /// ID of the most recently opened stream.
     last_id: u64,
     /// Number of open streams.
     open: usize,
-    /// The stream on which the keepalives of each lease come.
+    /// The stream that currently renews each lease.
     holders: HashMap<LeaseKey, StreamId>,
     retiring: HashSet<LeaseKey>,
     draining: DrainingGroups,
-    /// The instances that an operator has drained.
+    /// Instances drained by an operator.
     drained: HashSet<LeaseKey>,
     takeovers: Takeovers,
     expired: ExpiredInstances,
-    /// Number of times that a lease moved to another stream.
+    /// Number of times a lease has moved between streams.
     moves: u64,
 }
 
 impl Streams {
-    /// Retires the instances of a group: now, or when no call to them is in flight. Returns true if
-    /// they retire now.
+    /// Retires a group's instances. Returns `true` if they retire immediately, rather than waiting
+    /// for in-flight requests.
     fn retire(&mut self, registry: &Registry, service: &ServiceName, group: &GroupName) -> bool {
         let Some(service) = registry.service(service) else {
             return false;
@@ -93,7 +93,7 @@ impl Streams {
         true
     }
 
-    /// Records whether an operator has drained the instance of a lease. Returns true if that
+    /// Refreshes whether an operator has drained the lease's instance. Returns `true` if that
     /// changed.
     fn update_drained(&mut self, registry: &Registry, key: &LeaseKey) -> bool {
         let service = registry.service(&key.service);
@@ -122,8 +122,9 @@ impl Streams {
 }
 
 impl KeepaliveStreams {
-    /// Creates the set for replica `id`. Keepalives go to `lessor` if this replica leads, else to
-    /// `forwarder`.
+    /// Creates an empty set of streams for replica `id`.
+    ///
+    /// Keepalives go to `lessor` while this replica is the leader, and to `forwarder` otherwise.
     pub fn new(
         id: ReplicaId,
         lessor: Arc<LessorTask>,
@@ -139,14 +140,14 @@ impl KeepaliveStreams {
         })
     }
 
-    /// Changes when [`KeepaliveStreams::retiring`] or [`KeepaliveStreams::with_reused_address`] may
-    /// have new leases, and when [`KeepaliveStreams::drained`] changes.
+    /// Subscribes to possible changes in [`KeepaliveStreams::retiring`],
+    /// [`KeepaliveStreams::with_reused_address`] and [`KeepaliveStreams::drained`].
     pub fn notices(&self) -> watch::Receiver<u64> {
         self.notices.subscribe()
     }
 
-    /// The leases whose instances must send a keepalive now, because another process registered
-    /// their address.
+    /// Filters `leases` to those that need an immediate keepalive because another process
+    /// registered their address.
     pub fn with_reused_address<'a>(
         &self,
         leases: impl Iterator<Item = &'a LeaseKey>,
@@ -154,22 +155,24 @@ impl KeepaliveStreams {
         self.lessor.with_reused_address(leases)
     }
 
-    /// Wakes the keepalive streams if the address of an instance was reused. A new leader has
-    /// received no keepalives yet, so such an instance must send one again to keep its lease.
+    /// Wakes the streams after a role change if any instance's address has been reused.
+    ///
+    /// A new leader hasn't seen earlier keepalives, so those instances must send another to keep
+    /// their leases.
     pub fn role_changed(&self) {
         if !self.lessor.lock().with_reused_address().is_empty() {
             self.wake_streams();
         }
     }
 
-    /// Changes when an operator has changed a route. Instances learn other changes with the answer
-    /// to the next keepalive.
+    /// Subscribes to route changes, which are pushed to instances immediately. Other changes wait
+    /// for the next keepalive response.
     pub fn routes(&self) -> watch::Receiver<u64> {
         self.routed.subscribe()
     }
 
-    /// Wakes [`KeepaliveStreams::routes`] if an operator changed the route of one of these
-    /// services.
+    /// Notifies [`KeepaliveStreams::routes`] subscribers if any service in `changed` has a new
+    /// route.
     pub fn published(&self, registry: &Registry, changed: &[&ServiceName]) {
         let newest = changed
             .iter()
@@ -186,7 +189,7 @@ impl KeepaliveStreams {
         });
     }
 
-    /// The leases whose instances have to retire.
+    /// Filters `leases` to those whose instances must retire.
     pub fn retiring<'a>(&self, leases: impl Iterator<Item = &'a LeaseKey>) -> Vec<LeaseKey> {
         let streams = self.streams();
         if streams.retiring.is_empty() {
@@ -196,7 +199,7 @@ impl KeepaliveStreams {
         retiring.cloned().collect()
     }
 
-    /// The leases whose instances an operator has drained.
+    /// Filters `leases` to those drained by an operator.
     pub fn drained<'a>(&self, leases: impl Iterator<Item = &'a LeaseKey>) -> HashSet<LeaseKey> {
         let streams = self.streams();
         if streams.drained.is_empty() {
@@ -206,14 +209,15 @@ impl KeepaliveStreams {
         drained.cloned().collect()
     }
 
-    /// Instance ids that were registered repeatedly within the last minute, with the number of
-    /// times.
+    /// Returns the instance IDs that were taken over repeatedly in the last minute, with their
+    /// counts.
     pub fn contested(&self, service: &ServiceName) -> Vec<(InstanceId, usize)> {
         self.streams().takeovers.contested(Instant::now(), service)
     }
 
-    /// Whether this instance was removed because its keepalives stopped. Only the latest removals
-    /// since the start of this replica are known.
+    /// Returns `true` if `instance` was removed because its lease expired.
+    ///
+    /// Only recent expiries are remembered, and only in memory.
     pub fn has_expired(&self, instance: &RegistrationKey<'_>) -> bool {
         self.streams().expired.contains(instance)
     }
@@ -225,10 +229,12 @@ impl KeepaliveStreams {
         StreamId(streams.last_id)
     }
 
-    /// Closes a keepalive stream. The first `broken` entries of `leases` are reported to the leader
-    /// as broken, except leases that have moved to another stream of this replica. After a pause of
-    /// this process no lease is reported, because the instances use other replicas by then, and a
-    /// new leader may not know that yet.
+    /// Closes a keepalive stream, reporting the first `broken` entries of `leases` to the leader as
+    /// broken.
+    ///
+    /// Leases that have moved to another local stream are skipped. Nothing is reported just after a
+    /// process pause, because the instances will have failed over to other replicas and a new
+    /// leader may not know that yet.
     pub fn close_stream(&self, stream: StreamId, leases: Vec<LeaseKey>, broken: usize) {
         let mut streams = self.streams();
         streams.open = streams.open.saturating_sub(1);
@@ -253,7 +259,7 @@ impl KeepaliveStreams {
         self.streams().open
     }
 
-    /// Handles applied events of the log.
+    /// Updates the stream state from applied events.
     pub fn applied(&self, registry: &Registry, events: &[Event]) {
         lessor_task::log_applied(events);
 
@@ -292,7 +298,7 @@ impl KeepaliveStreams {
         }
     }
 
-    /// Rebuilds the sets of drained and retiring instances, after the whole registry was replaced.
+    /// Rebuilds the drained and retiring sets after the registry is restored.
     pub fn restored(&self, registry: &Registry) {
         let mut streams = self.streams();
         streams.retiring.clear();
@@ -317,13 +323,12 @@ impl KeepaliveStreams {
         self.wake_streams();
     }
 
-    /// Groups whose instances retire when no call to them is in flight.
+    /// Returns the groups that are waiting for in-flight requests to complete before retiring.
     pub fn draining(&self) -> Vec<GroupKey> {
         self.streams().draining.groups()
     }
 
-    /// Remaining time in which the instances of a draining group may stay; `None` if the group does
-    /// not drain.
+    /// Returns the time until `group`'s drain times out, or `None` if it isn't draining.
     pub fn drain_remaining(&self, group: &GroupKey) -> Option<Duration> {
         self.streams().draining.remaining(Instant::now(), group)
     }
@@ -341,14 +346,12 @@ impl KeepaliveStreams {
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// Number of times that a lease moved to another stream. [`KeepaliveStreams::hold`] returns the
-    /// same number.
+    /// Returns the number of times a lease has moved between streams.
     pub fn moves(&self) -> u64 {
         self.streams().moves
     }
 
-    /// Assigns leases to the stream on which their keepalives come from now on. Returns
-    /// [`KeepaliveStreams::moves`].
+    /// Assigns `leases` to `stream` and returns the updated [`KeepaliveStreams::moves`] count.
     pub fn hold<'a>(&self, stream: StreamId, leases: impl Iterator<Item = &'a LeaseKey>) -> u64 {
         let mut streams = self.streams();
         streams.hold(stream, leases);
@@ -365,10 +368,11 @@ impl KeepaliveStreams {
         }
     }
 
-    /// Renews leases at the leader. Returns the leases that are lost.
+    /// Renews `leases` on the leader and returns those that no longer exist.
     ///
     /// # Errors
-    /// No leader was reached. The leases did not change, and can be renewed through another
+    ///
+    /// Returns [`NoLeader`] if no leader responded in time. The instance can retry on another
     /// replica.
     pub async fn renew(
         &self,
@@ -379,14 +383,13 @@ impl KeepaliveStreams {
             return Ok(lost);
         }
 
-        // This replica cannot answer as the leader, so the keepalives are forwarded.
         let (response_tx, response_rx) = oneshot::channel();
         let forwarded = ForwardRequest::Renewed(leases, response_tx);
         self.forwarder.send(forwarded).await.map_err(|_| NoLeader)?;
         response_rx.await.map_err(|_| NoLeader)
     }
 
-    /// Tells the leader that the keepalive stream of these leases broke.
+    /// Tells the leader that the keepalive stream for `leases` broke.
     fn report_broken(&self, leases: Vec<LeaseKey>) {
         for key in &leases {
             debug!(
@@ -401,14 +404,14 @@ impl KeepaliveStreams {
             return;
         }
 
-        // If the queue is full, the report is dropped. The leases then still expire, but by their
-        // TTL instead of the shorter deadline of a broken stream.
+        // Dropping the report when the queue is full is safe: the leases still expire, and just
+        // take longer to become suspect.
         if self
             .forwarder
             .try_send(ForwardRequest::Broken(leases))
             .is_err()
         {
-            warn!("too many keepalives wait to be forwarded; broken streams were not reported");
+            warn!("failed to report broken keepalive streams: forwarding queue is full");
         }
     }
 

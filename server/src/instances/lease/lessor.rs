@@ -1,4 +1,4 @@
-//! The lessor: leases with a clock and the term of the leader (pure).
+//! The lessor, which combines the leases with a clock and the leader's term (pure).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,29 +14,31 @@ use super::state::Staleness;
 use super::{LeaseClock, LeaseSettings, Leases};
 use crate::instances::lease::mass_expiry_guard::MassExpiry;
 
-/// Decides which leases expire. The caller passes the time: `lessor_task` in production, the
-/// simulation in virtual time.
+/// Decides which leases expire.
+///
+/// Time is supplied externally, by `lessor_task` in production and by a virtual clock in the
+/// simulation.
 #[derive(Debug, Default)]
 pub struct Lessor {
     clock: LeaseClock,
     leases: Leases,
-    /// The term in which this replica leads.
+    /// The current Raft term, if this replica is the leader.
     leading: Option<u64>,
-    /// Number of calls of [`Lessor::propose`] in a row that were not [`LATE_STEP_THRESHOLD`].
+    /// Number of consecutive steps that exceeded [`LATE_STEP_THRESHOLD`].
     late_steps: u32,
 }
 
-/// A longer time between two calls means that the process did not run. Keepalives may wait in its
-/// sockets, so nothing expires in this call. The limit is 1.5 times
+/// A step longer than this means that the process stalled. Keepalives may still be buffered in its
+/// sockets, so nothing expires in that step. Set to 1.5 times
 /// [`crate::instances::lease::lessor_task::CHECK_INTERVAL`].
 const LATE_STEP_THRESHOLD: Duration = Duration::from_millis(150);
 
-/// After this number of late calls in a row, about ten seconds, the machine counts as slow. Then
-/// leases expire again.
+/// After this many consecutive late steps (about ten seconds), the machine is assumed to be slow
+/// rather than stalled, and expiry resumes.
 const LATE_STEPS_MAX: u32 = 50;
 
 impl Lessor {
-    /// Creates a follower without leases.
+    /// Creates a lessor in the follower role, with no leases.
     pub fn new(settings: LeaseSettings) -> Self {
         Self {
             leases: Leases::new(settings),
@@ -44,8 +46,10 @@ impl Lessor {
         }
     }
 
-    /// Applies events of the log. This method must be called before the proposers get their
-    /// answers: an instance may send a keepalive as soon as it knows its lease.
+    /// Updates the leases from applied events.
+    ///
+    /// Call this before responding to the proposers, because an instance may send a keepalive as
+    /// soon as it receives its lease.
     pub fn on_applied(&mut self, events: &[Event]) {
         let now = self.clock.now();
         for event in events {
@@ -57,8 +61,10 @@ impl Lessor {
         self.leases.reset(self.clock.now(), registry);
     }
 
-    /// Sets the term in which this replica leads. `term` is `None` until the replica has applied an
-    /// entry of that term, because before that the replica may not know all leases.
+    /// Sets the term in which this replica is the leader.
+    ///
+    /// Pass `None` until the replica has applied an entry from that term, since it may be missing
+    /// leases before then.
     pub fn set_leader_term(&mut self, term: Option<u64>) {
         if self.leading == term {
             return;
@@ -70,28 +76,29 @@ impl Lessor {
         }
     }
 
-    /// Must be called before each check while this replica cannot serve, and so refuses keepalives.
+    /// Gives every lease a full TTL, as after an election. Call this before each check while the
+    /// replica can't serve.
     ///
-    /// Usually another replica leads by then. But if this replica remains the leader, it does not
-    /// know which instances have sent keepalives. So each lease gets a whole TTL, as from a new
-    /// leader.
+    /// A replica that can't serve rejects keepalives. It usually loses leadership too, but if it
+    /// doesn't, it has no way to tell which instances are still alive.
     pub fn on_not_serving(&mut self) {
         if let Some(term) = self.leading {
             self.leases.become_leader(self.clock.now(), term);
         }
     }
 
-    /// Renews leases whose keepalives came through replica `via`. Returns the unknown ones, or
-    /// `None` if this replica does not lead.
+    /// Renews leases whose keepalives arrived through replica `via`. Returns the unknown leases, or
+    /// `None` if this replica isn't the leader.
     ///
-    /// A former leader may not know yet that it was replaced. So an unknown lease is lost only if
-    /// it is still unknown after a linearizable read.
+    /// A deposed leader may not know that it has been replaced, so only treat a lease as lost if it
+    /// is still unknown after a linearizable read.
     pub fn renew(&mut self, via: ReplicaId, leases: &[LeaseKey]) -> Option<Vec<LeaseKey>> {
         self.leading?;
         Some(self.leases.renew(self.clock.now(), via, leases))
     }
 
-    /// The keepalive streams of these leases broke. Returns false if this replica does not lead.
+    /// Records that the keepalive stream for `leases` broke. Returns `false` if this replica isn't
+    /// the leader.
     pub fn on_stream_closed(&mut self, via: ReplicaId, leases: &[LeaseKey]) -> bool {
         if self.leading.is_some() {
             self.leases.on_stream_closed(self.clock.now(), via, leases);
@@ -99,7 +106,7 @@ impl Lessor {
         self.leading.is_some()
     }
 
-    /// The next command to propose, if there is one. `elapsed` is the time since the last call.
+    /// Returns the next command to propose, if any. `elapsed` is the time since the previous call.
     pub fn propose(&mut self, elapsed: Duration) -> Option<Command> {
         let now = self.clock.advance(elapsed);
 
@@ -116,7 +123,7 @@ impl Lessor {
         self.leases.propose(now)
     }
 
-    /// Whether the command has the maximum size, so that more leases may have to change.
+    /// Returns `true` if `proposed` hit the size limit, meaning that more changes may be pending.
     pub fn may_have_more(proposed: &Command) -> bool {
         matches!(proposed, Command::ExpireLeases(changes) if changes.len() >= LEASES_PER_COMMAND_MAX)
     }
@@ -125,17 +132,17 @@ impl Lessor {
         self.leases.mass_expiries(self.clock.now())
     }
 
-    /// The leases whose removal this protection delays.
+    /// Returns the leases whose removal `protection` is delaying.
     pub(crate) fn delayed_by(&self, protection: &MassExpiry) -> Vec<LeaseKey> {
         self.leases.delayed_by(protection)
     }
 
-    /// Describes the missing keepalives of a lease. `None` if the lease does not exist.
+    /// Returns how overdue a lease's keepalive is, or `None` if the lease doesn't exist.
     pub(crate) fn staleness(&self, key: &LeaseKey) -> Option<Staleness> {
         self.leases.staleness(self.clock.now(), key)
     }
 
-    /// Numbers of leases, and of SUSPECT leases.
+    /// Returns the lease counts as `(total, suspect)`.
     pub fn counts(&self) -> (usize, usize) {
         (self.leases.len(), self.leases.suspects())
     }
@@ -144,7 +151,7 @@ impl Lessor {
         self.leases.with_reused_address()
     }
 
-    /// For the simulation, which injects bugs here.
+    /// Exposes the leases so that the simulation can inject bugs.
     #[doc(hidden)]
     pub fn leases_mut(&mut self) -> &mut Leases {
         &mut self.leases

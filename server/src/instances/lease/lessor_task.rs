@@ -1,4 +1,4 @@
-//! Runs the lessor in real time, and proposes the expiries that it decides.
+//! Drives the lessor in real time and proposes its commands to Raft.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -25,25 +25,25 @@ use crate::wall_clock;
 
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time until the next check if the last command had the maximum size. Other changes are made in
-/// between.
+/// Delay before the next check when the previous command was full. The gap lets other writes
+/// through.
 pub const BACKLOG_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Maximum number of instances, or of protections, that are logged after one check.
+/// Maximum number of instances or protections to log per check.
 const LOGGED_MAX: usize = 8;
 
-/// The lessor, shared by the tasks of this replica.
+/// A shared handle to this replica's lessor.
 #[derive(Debug, Default)]
 pub struct LessorTask {
     lessor: Mutex<Lessor>,
     pauses: Mutex<PauseDetector>,
-    /// The result of the last check. Requests of clients read this copy, so that they do not take
-    /// the lock of `lessor`, which Raft needs.
+    /// Cached from the latest check, so that client requests don't contend with Raft for the
+    /// `lessor` lock.
     mass_expiries: ArcSwap<Vec<MassExpiry>>,
 }
 
 impl LessorTask {
-    /// Creates a follower without leases.
+    /// Creates a lessor in the follower role, with no leases.
     pub fn new(settings: LeaseSettings) -> Self {
         Self {
             lessor: Mutex::new(Lessor::new(settings)),
@@ -55,12 +55,12 @@ impl LessorTask {
         self.lessor.lock()
     }
 
-    /// The active mass-expiry protections at the last check, the largest first.
+    /// Returns the active mass-expiry protections as of the latest check, largest first.
     pub fn mass_expiries(&self) -> Arc<Vec<MassExpiry>> {
         self.mass_expiries.load_full()
     }
 
-    /// Whether a pause of this process has just ended.
+    /// Returns `true` if this process has just resumed from a pause.
     pub fn was_paused(&self) -> bool {
         let mut pauses = self.pauses.lock();
         pauses.was_paused(Instant::now())
@@ -71,17 +71,19 @@ impl LessorTask {
         self.lock().set_leader_term(term);
     }
 
-    /// Renews leases whose keepalives came through replica `via`. Returns the leases that are lost.
-    /// Returns `None` if this replica does not lead, or if some leases are unknown and the replica
-    /// cannot prove that it still leads.
+    /// Renews leases whose keepalives arrived through replica `via`, and returns those that no
+    /// longer exist.
+    ///
+    /// Returns `None` if this replica isn't the leader, can't serve, or fails to confirm its
+    /// leadership after finding an unknown lease.
     pub async fn renew(
         &self,
         handle: &Handle,
         via: ReplicaId,
         leases: &[LeaseKey],
     ) -> Option<Vec<LeaseKey>> {
-        // A leader whose disk blocks does not notice its successor. It would accept keepalives that
-        // the new leader never sees, and the leases would expire there.
+        // A leader that is blocked on its disk won't notice being replaced. If it accepted
+        // keepalives, the new leader would never see them and would expire the leases.
         if !handle.can_serve() {
             return None;
         }
@@ -91,14 +93,14 @@ impl LessorTask {
             return Some(missing);
         }
 
-        // A former leader may not know the newest leases, so this replica must prove that it still
-        // leads before it reports a lease as lost.
+        // A deposed leader may be missing recent leases, so confirm leadership before reporting any
+        // as lost.
         handle.read_barrier().await.ok()?;
         self.lock().renew(via, &missing)
     }
 
-    /// The leases whose instances must send a keepalive now, as another process registered their
-    /// address.
+    /// Filters `leases` to those that need an immediate keepalive because another process
+    /// registered their address.
     pub fn with_reused_address<'a>(
         &self,
         leases: impl Iterator<Item = &'a LeaseKey>,
@@ -114,7 +116,7 @@ impl LessorTask {
             .collect()
     }
 
-    /// Checks the leases until it is cancelled, and proposes the expiries.
+    /// Periodically checks the leases and proposes any changes, until canceled.
     pub async fn run(self: Arc<LessorTask>, handle: Handle) {
         let mut ticks = ticks(CHECK_INTERVAL);
         let mut last = Instant::now();
@@ -123,8 +125,8 @@ impl LessorTask {
         loop {
             ticks.tick().await;
 
-            // The result is not needed here. The detector must be called regularly, because it
-            // treats a long time between two calls as a pause.
+            // Poll the pause detector on every tick, since it treats a long gap between calls as a
+            // pause.
             self.was_paused();
             let elapsed = last.elapsed();
             last = Instant::now();
@@ -156,18 +158,18 @@ impl LessorTask {
             }
 
             let handle = handle.clone();
-            // The proposal runs in its own task, because a slow log must not stop the lease clock.
+            // Propose in a separate task, so that a slow Raft log can't stall the lease clock.
             tokio::spawn(async move {
                 if let Err(error) = handle.propose_expiry(&command).await {
-                    debug!(%error, "a change of leases was not applied, trying again");
+                    debug!(%error, "failed to apply lease changes; retrying");
                 }
             });
         }
     }
 
-    /// Logs why each of these changes is proposed.
+    /// Logs the reason for each proposed change.
     fn log_reasons(&self, changes: &ExpireLeases) {
-        // Without the debug log, the lock that Raft needs is not taken again.
+        // Avoid contending with Raft for the lock unless debug logging is enabled.
         if !enabled!(Level::DEBUG) {
             return;
         }
@@ -175,17 +177,17 @@ impl LessorTask {
         for key in &changes.suspect {
             self.log_staleness(
                 key,
-                "keepalives missed: proposing that the lease is suspect",
+                "keepalives missed; proposing to mark lease suspect",
             );
         }
         for expiry in &changes.expire {
             self.log_staleness(
                 &expiry.key,
-                "no keepalive within the TTL: proposing the removal",
+                "no keepalive within TTL; proposing to expire lease",
             );
         }
         for key in &changes.revive {
-            log_lease(key, "keepalives are back: proposing to revive the lease");
+            log_lease(key, "keepalives resumed; proposing to revive lease");
         }
     }
 
@@ -205,8 +207,8 @@ impl LessorTask {
         );
     }
 
-    /// Logs each lease once when mass-expiry protection begins to delay its removal. `logged` has
-    /// the leases that were delayed at the last check.
+    /// Logs each lease when mass-expiry protection first delays its removal. `logged` holds the
+    /// leases that were already delayed at the previous check.
     fn log_held_leases(&self, logged: &mut HashSet<LeaseKey>, protections: &[MassExpiry]) {
         if !enabled!(Level::DEBUG) {
             return;
@@ -231,7 +233,7 @@ impl LessorTask {
     }
 }
 
-/// Logs what applied log entries did to leases and instances. Each replica does so.
+/// Logs the lease and instance changes in `events`. Runs on every replica.
 pub(super) fn log_applied(events: &[Event]) {
     if !enabled!(Level::DEBUG) {
         return;
@@ -252,7 +254,7 @@ pub(super) fn log_applied(events: &[Event]) {
             Event::AddressReused { key } => {
                 log_lease(
                     key,
-                    "another process has registered the address of the instance",
+                    "instance address registered by another process",
                 );
             }
             Event::InstancesChanged(change) => log_removals(change),
@@ -294,11 +296,11 @@ fn log_changes(changes: &ExpireLeases) {
         suspected = changes.suspect.len(),
         revived = changes.revive.len(),
         instances = names.join(", "),
-        "leases change"
+        "proposing lease changes"
     );
 }
 
-/// Logs mass-expiry protection that began or ended since the last check.
+/// Logs the mass-expiry protections that have started or ended since the previous check.
 fn log_protections(
     known: &mut BTreeMap<(ServiceName, Scope), MassExpiry>,
     active: Vec<MassExpiry>,
@@ -308,12 +310,12 @@ fn log_protections(
 
     let started = active.iter().filter(|(key, _)| !known.contains_key(key));
     for (_, expiry) in started.take(LOGGED_MAX) {
-        warn!(service = %expiry.service, delayed = expiry.delayed, reason = %expiry.reason(), "removals are delayed");
+        warn!(service = %expiry.service, delayed = expiry.delayed, reason = %expiry.reason(), "mass-expiry protection started");
     }
 
     let ended = known.iter().filter(|(key, _)| !active.contains_key(key));
     for (_, expiry) in ended.take(LOGGED_MAX) {
-        info!(service = %expiry.service, after_ms = expiry.age.as_millis(), "removals are not delayed any more");
+        info!(service = %expiry.service, after_ms = expiry.age.as_millis(), "mass-expiry protection ended");
     }
 
     *known = active;

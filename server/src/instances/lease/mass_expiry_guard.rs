@@ -1,5 +1,5 @@
-//! Mass-expiry protection: delays removals when most instances of a service, zone or replica expire
-//! together.
+//! Mass-expiry protection, which delays removals when most of the leases in a service, zone or
+//! replica expire together.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,35 +9,35 @@ use trimtab_registry::replica::ReplicaId;
 
 use super::LeaseSettings;
 
-/// One replica's leases are protected only if at least 1 / `REPLICA_SCOPE_DIVISOR` of the
-/// service's leases are silent among them. A replica may have only a few leases of a large service.
+/// A replica's stale leases are only protected if they make up at least `1 / REPLICA_SCOPE_DIVISOR`
+/// of the service, since one replica may handle just a few instances of a large service.
 const REPLICA_SCOPE_DIVISOR: u64 = 4;
 
-/// A set of instances that may be lost together.
+/// A set of instances that could become unreachable together.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scope {
     /// All instances of the service.
     Service,
-    /// The instances of a zone.
+    /// The instances in one zone.
     Zone(Zone),
-    /// The instances whose last keepalive came through one replica.
+    /// The instances that were last renewed through one replica.
     Replica(ReplicaId),
-    /// The instances without a keepalive since this leader was elected.
+    /// The instances that haven't been renewed since this leader was elected.
     NoKeepaliveInTerm,
 }
 
-/// Numbers of leases in a scope.
+/// Lease counts for one scope.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
-    /// All leases, without those of draining instances.
+    /// Total number of leases, excluding draining instances.
     pub(crate) leases: u32,
-    /// Leases whose keepalives stopped.
+    /// Number of leases that are no longer receiving keepalives.
     pub(crate) stale: u32,
 }
 
 impl Tally {
-    /// Whether the number of silent leases suggests a network fault. `service` has the numbers of
-    /// the whole service.
+    /// Returns `true` if enough leases are stale to suggest a network failure. `service` is the
+    /// tally for the whole service.
     pub(crate) fn is_mass_loss(
         self,
         scope: &Scope,
@@ -59,23 +59,24 @@ pub struct MassExpiry {
     pub service: ServiceName,
     /// The affected part of the service.
     pub scope: Scope,
-    /// Leases whose removal is delayed.
+    /// Number of leases whose removal is delayed.
     pub delayed: usize,
-    /// Leases whose keepalives stopped.
+    /// Number of leases that are no longer receiving keepalives.
     pub stale: u32,
-    /// All leases in the scope, without those of draining instances.
+    /// Total number of leases in the scope, excluding draining instances.
     pub leases: u32,
     /// Other scopes that all delayed leases share.
     pub common: Vec<Scope>,
     pub age: Duration,
     /// Maximum time until the protection ends.
     pub ends_in: Duration,
-    /// Whether enough instances send keepalives again. The others have one more TTL to do so.
+    /// Whether the scope is back below the threshold, giving the remaining instances one more TTL
+    /// to send a keepalive.
     pub is_recovering: bool,
 }
 
 impl MassExpiry {
-    /// The zone, if all delayed leases are in one.
+    /// Returns the zone that contains all the delayed leases, if there is one.
     pub fn zone(&self) -> Option<&Zone> {
         let scopes = std::iter::once(&self.scope).chain(&self.common);
         scopes.into_iter().find_map(|scope| match scope {
@@ -84,7 +85,7 @@ impl MassExpiry {
         })
     }
 
-    /// The replica, if all last keepalives came through one.
+    /// Returns the replica through which all the delayed leases were last renewed, if there is one.
     pub fn via_replica(&self) -> Option<ReplicaId> {
         let scopes = std::iter::once(&self.scope).chain(&self.common);
         scopes.into_iter().find_map(|scope| match scope {
@@ -93,10 +94,10 @@ impl MassExpiry {
         })
     }
 
-    /// The reason and the next step, for operators.
+    /// Returns an operator-facing explanation of why removals are delayed, and for how long.
     pub fn reason(&self) -> String {
         let mut reason = format!(
-            "{} of {} instances{} stopped sending keepalives at once",
+            "{} of {} instances{} stopped sending keepalives together",
             self.stale,
             self.leases,
             scope_text(&self.scope)
@@ -109,13 +110,13 @@ impl MassExpiry {
             reason.push_str(&scope_text(scope));
         }
         if self.is_recovering {
-            reason.push_str("; some send keepalives again, and the others get more time");
+            reason.push_str("; others have recovered");
         }
 
         let delayed = self.delayed;
         let seconds = self.ends_in.as_secs_f64().ceil();
         reason.push_str(&format!(
-            "; the removal of {delayed} is delayed for {seconds} s at most, or until they send keepalives"
+            "; delaying removal of {delayed} for up to {seconds} s"
         ));
         reason
     }
@@ -131,9 +132,9 @@ fn scope_text(scope: &Scope) -> String {
     match scope {
         Scope::Service => String::new(),
         Scope::Zone(zone) => format!(" in zone {zone}"),
-        Scope::Replica(replica) => format!(" whose last keepalives came through replica {replica}"),
+        Scope::Replica(replica) => format!(" last seen on replica {replica}"),
         Scope::NoKeepaliveInTerm => {
-            " without a keepalive since the last change of the leader".to_owned()
+            " last seen before the leader election".to_owned()
         }
     }
 }

@@ -1,12 +1,14 @@
-//! Detects that this process was paused, for example together with its virtual machine (pure).
+//! Detects process pauses, such as when a virtual machine is suspended (pure).
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Minimum duration of a pause. Instances use another replica after a second without an answer. A
-/// pause also counts as just ended for this time, in which the replica closes the old connections
-/// of those instances.
+/// The shortest gap that counts as a pause, matching how long instances wait before failing over to
+/// another replica.
+///
+/// A pause is also reported for this long after it ends, while the replica closes the connections
+/// that those instances abandoned.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -16,8 +18,9 @@ pub(super) struct PauseDetector {
 }
 
 impl PauseDetector {
-    /// Whether a pause has just ended. Call it several times a second: a longer time between two
-    /// calls is a pause.
+    /// Returns `true` if a pause has just ended.
+    ///
+    /// Call this several times per second, because a long gap between calls is treated as a pause.
     pub(super) fn was_paused(&mut self, now: Instant) -> bool {
         let last_call = self.last_call.replace(now);
         if last_call.is_some_and(|at| now.duration_since(at) >= PAUSE_MIN) {

@@ -1,9 +1,7 @@
-//! Tells the instances of a group in teardown to retire as soon as no call to the group is in
-//! flight.
+//! Tells a torn-down group's instances to retire once its in-flight requests complete.
 //!
-//! Every replica does this for the instances that send keepalives to it. So a teardown continues
-//! even if the command that started it was interrupted. After a restart, a replica counts the time
-//! limit from zero.
+//! Each replica notifies the instances connected to it, so a teardown continues even if the command
+//! that started it is interrupted. Restarting a replica resets its drain timeout.
 
 use std::slice;
 use std::sync::Arc;
@@ -15,10 +13,10 @@ use crate::callers::ack_collector::AckCollector;
 use crate::instances::lease::keepalive::KeepaliveStreams;
 use crate::tasks::ticks;
 
-/// Callers report their calls at this interval.
+/// Matches the interval between callers' load reports.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until it is cancelled.
+/// Retires draining groups as they become idle or time out. Runs until canceled.
 pub(crate) async fn end_drains(keepalives: Arc<KeepaliveStreams>, collector: Arc<AckCollector>) {
     let mut ticks = ticks(CHECK_INTERVAL);
     loop {
@@ -33,7 +31,7 @@ pub(crate) async fn end_drains(keepalives: Arc<KeepaliveStreams>, collector: Arc
                     .is_some_and(|remaining| remaining.is_zero())
             };
             if is_idle || has_timed_out() {
-                info!(%service, group = %name, is_idle, "the instances of a group stop");
+                info!(%service, group = %name, is_idle, "drain finished; retiring instances");
                 keepalives.end_drain(&group);
             }
         }

@@ -1,4 +1,4 @@
-//! The state of one lease, and what happens to it at a given time.
+//! The state machine for a single lease.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use super::LeaseSettings;
 use super::clock::LeaseTime;
 use crate::instances::lease::expiry_stats::{FailureDomain, KeepaliveSource, StatsEntry};
 
-/// A period in which this replica leads or follows without a change.
+/// An uninterrupted period as leader or follower. This is local to the replica and distinct from
+/// the Raft term.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LeaderTerm {
-    /// Number of the period. Two periods may begin at the same lease time.
+    /// Sequence number, which distinguishes periods that start at the same lease time.
     pub(crate) number: u32,
-    /// Start of the period in which this replica leads. While it follows: start of the last such
-    /// period.
+    /// When this replica last became the leader.
     pub(crate) since: LeaseTime,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct LeaseGrant {
     pub(crate) suspect_since: Option<Revision>,
 }
 
-/// One lease. Rare properties are in `flags`, to save memory.
+/// A lease. Rarely used fields are boxed in `flags` to save memory.
 #[derive(Clone, Debug)]
 pub(crate) struct Lease {
     /// Time to live in milliseconds.
@@ -40,30 +40,30 @@ pub(crate) struct Lease {
     renewed: LeaseTime,
     source: KeepaliveSource,
     zone: Zone,
-    /// `None` if all flags have their default.
+    /// `None` when every flag has its default value.
     flags: Option<Box<LeaseFlags>>,
-    /// The time of the next check. Only the table of leases changes this field.
+    /// The next scheduled check. Only `LeaseTable` may modify this.
     pub(crate) next_check: NextCheck,
 }
 
-/// Properties that few leases have.
+/// Lease state that is usually unset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct LeaseFlags {
-    /// The instance is draining; its expiry does not count as a failure.
+    /// The instance is draining, so it doesn't count toward mass-expiry protection.
     leaving: bool,
-    /// The lease becomes SUSPECT at this time if no keepalive comes.
+    /// An early deadline for the next keepalive, after which the lease becomes suspect.
     renew_by: Option<LeaseTime>,
-    /// The revision at which the lease became SUSPECT.
+    /// The revision at which the lease became suspect.
     suspect_since: Option<Revision>,
-    /// The lease is SUSPECT, but a keepalive has come since, so it must be revived.
+    /// The lease has been renewed since becoming suspect, and must be revived.
     returned: bool,
-    /// SUSPECT was proposed, and no keepalive came since.
+    /// The leader proposed marking the lease suspect, and no keepalive has arrived since.
     suspect_pending: bool,
-    /// The time at which the lease became due for removal.
+    /// When the lease became due for removal.
     due: Option<LeaseTime>,
-    /// The removal of the lease was proposed, and no keepalive has come since.
+    /// The leader proposed removing the lease, and no keepalive has arrived since.
     expiring: bool,
-    /// The last proposal without a result.
+    /// The proposal in flight, if any.
     proposed: Option<Proposal>,
 }
 
@@ -71,7 +71,7 @@ struct LeaseFlags {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Proposal {
     at: LeaseTime,
-    /// Whether a keepalive has come since the proposal.
+    /// Whether a keepalive has arrived since the proposal was made.
     renewed: bool,
 }
 
@@ -84,31 +84,30 @@ pub(crate) enum NextCheck {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NextAction {
-    /// No change before this time.
+    /// Do nothing until the given time.
     Wait(LeaseTime),
-    /// The lease becomes SUSPECT.
+    /// Mark the lease as suspect.
     Suspect,
-    /// The lease is not SUSPECT any more.
+    /// Clear the lease's suspect status.
     Revive,
-    /// The lease is due for removal. It became SUSPECT at this revision.
+    /// Remove the lease, which became suspect at the given revision.
     Expire(Revision),
 }
 
-/// The missing keepalives of a lease. The debug log gives them as the reason for a decision.
+/// How overdue a lease's keepalive is, for debug logging.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Staleness {
     /// Time since the lease was last renewed.
     pub(crate) duration: Duration,
     pub(crate) ttl: Duration,
-    /// The replica through which the last keepalive came, if one came in this leader term.
+    /// The replica that received the latest keepalive, if one has arrived in this term.
     pub(crate) via: Option<ReplicaId>,
-    /// Whether the lease has missed the earlier deadline that a broken stream or a reused address
-    /// sets.
+    /// Whether the grace period for a broken stream or reused address has elapsed.
     pub(crate) missed_grace: bool,
 }
 
 impl Lease {
-    /// Creates a lease that counts as renewed `now`.
+    /// Creates a lease whose TTL starts at `now`.
     pub(crate) fn new(now: LeaseTime, leader_term: LeaderTerm, grant: LeaseGrant) -> Self {
         let mut lease = Self {
             ttl_ms: u32::try_from(grant.ttl.as_millis()).unwrap_or(u32::MAX),
@@ -140,14 +139,13 @@ impl Lease {
         }
     }
 
-    /// Whether the keepalives of the lease have stopped: it is SUSPECT or SUSPECT was proposed, and
-    /// no keepalive has come since.
+    /// Returns `true` if the lease is suspect (or proposed to be) and hasn't been renewed since.
     pub(crate) fn is_stale(&self) -> bool {
         let flags = self.flags();
         flags.suspect_pending || (flags.suspect_since.is_some() && !flags.returned)
     }
 
-    /// Whether the lease is SUSPECT in the applied state.
+    /// Returns `true` if the lease is suspect in the applied state.
     pub(crate) fn is_suspect(&self) -> bool {
         self.flags().suspect_since.is_some()
     }
@@ -169,7 +167,7 @@ impl Lease {
         self.flags().expiring
     }
 
-    /// The time at which the lease became due for removal. `None` if it is not due.
+    /// Returns when the lease became due for removal, or `None` if it isn't due.
     pub(crate) fn due(&self) -> Option<LeaseTime> {
         match self.next_check {
             NextCheck::Due => self.flags().due,
@@ -177,14 +175,14 @@ impl Lease {
         }
     }
 
-    /// Marks the lease as due for removal. Returns the time since which it is due.
+    /// Marks the lease as due for removal and returns when it first became due.
     pub(crate) fn mark_due(&mut self, now: LeaseTime) -> LeaseTime {
         let since = self.flags().due.unwrap_or(now);
         self.set_flag(|flags| flags.due = Some(since));
         since
     }
 
-    /// How mass-expiry protection counts the lease.
+    /// Returns the lease's contribution to the mass-expiry statistics.
     pub(crate) fn stats_entry(&self) -> StatsEntry {
         let flags = self.flags();
         let is_counted = !flags.leaving && !flags.expiring;
@@ -196,7 +194,7 @@ impl Lease {
         StatsEntry { domain, stale }
     }
 
-    /// Whether a keepalive through replica `via` changes only the time of the last keepalive.
+    /// Returns `true` if a keepalive through `via` would only update the renewal time.
     pub(crate) fn is_steady(&self, leader_term: LeaderTerm, via: ReplicaId) -> bool {
         self.leader_term == leader_term.number
             && self.source == KeepaliveSource::via_replica(via)
@@ -204,8 +202,9 @@ impl Lease {
             && !self.is_expiring()
     }
 
-    /// Resets what an earlier leader term set, and counts the lease as renewed at the start of this
-    /// term. This method must be called before each change of the lease.
+    /// Clears state left by an earlier term and restarts the TTL from the beginning of this one.
+    ///
+    /// Call this before any other change to the lease.
     pub(crate) fn enter_term(&mut self, leader_term: LeaderTerm) {
         if self.leader_term != leader_term.number {
             self.leader_term = leader_term.number;
@@ -237,8 +236,10 @@ impl Lease {
         }
     }
 
-    /// Sets a deadline for the next keepalive. If `via` is set and the last keepalive came through
-    /// another replica, nothing changes. Returns whether the deadline was set.
+    /// Sets a deadline for the next keepalive, keeping any earlier one.
+    ///
+    /// Does nothing and returns `false` if `via` is set but the lease was last renewed through a
+    /// different replica.
     pub(crate) fn require_renewal(&mut self, by: LeaseTime, via: Option<ReplicaId>) -> bool {
         let source = self.source.replica();
         let elsewhere = via.is_some() && source.is_some() && source != via;
@@ -292,11 +293,11 @@ impl Lease {
         self.set_flag(|flags| flags.leaving = leaving);
     }
 
-    /// The next change, as of `now`.
+    /// Returns the action to take as of `now`.
     pub(crate) fn next(&self, now: LeaseTime, settings: &LeaseSettings) -> NextAction {
         let flags = self.flags();
-        // Nothing new is decided while a proposal is on its way. If the proposal has no result
-        // within `retry`, the lease is judged again.
+        // Wait for an in-flight proposal to be applied, and only reevaluate the lease once `retry`
+        // has elapsed.
         if let Some(proposed) = flags.proposed {
             let retry_at = proposed.at.after(settings.retry);
             if retry_at > now {

@@ -1,4 +1,4 @@
-//! All leases, ordered by the time of their next check.
+//! Stores the leases and schedules their checks.
 
 use std::cmp::Reverse;
 #[cfg(test)]
@@ -11,14 +11,14 @@ use trimtab_registry::instance::LeaseKey;
 use super::clock::LeaseTime;
 use crate::instances::lease::state::{Lease, NextCheck};
 
-/// Minimum number of outdated checks before they are removed.
+/// How far the heap may grow beyond two entries per lease before it is compacted.
 const STALE_CHECKS_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTable {
     leases: HashMap<LeaseKey, Lease>,
-    /// The next checks, the earliest first. A check is outdated if its lease has ended, or has
-    /// another time for it.
+    /// Scheduled checks, earliest first. Entries for removed or rescheduled leases are discarded
+    /// lazily.
     checks: BinaryHeap<Reverse<(LeaseTime, LeaseKey)>>,
 }
 
@@ -39,7 +39,7 @@ impl LeaseTable {
         self.leases.get_mut(key)
     }
 
-    /// Adds a new lease, to be checked at this time. Returns the lease that it replaces.
+    /// Inserts a lease and schedules its first check. Returns the lease that it replaced, if any.
     pub(crate) fn insert(
         &mut self,
         key: &LeaseKey,
@@ -54,7 +54,7 @@ impl LeaseTable {
 
     pub(crate) fn remove(&mut self, key: &LeaseKey) -> Option<Lease> {
         let lease = self.leases.remove(key)?;
-        // Thousands of leases may have ended together.
+        // Release memory after a large number of leases are removed.
         if self.leases.len() < self.leases.capacity() / 4 {
             self.leases.shrink_to(2 * self.leases.len());
             self.remove_stale_checks();
@@ -77,14 +77,15 @@ impl LeaseTable {
         }
     }
 
-    /// The lease is due for removal, and needs no further check.
+    /// Marks a lease as due for removal, canceling its scheduled check.
     pub(crate) fn mark_due(&mut self, key: &LeaseKey) {
         if let Some(lease) = self.leases.get_mut(key) {
             lease.next_check = NextCheck::Due;
         }
     }
 
-    /// Removes the next check if its time has come. The lease needs another one afterwards.
+    /// Pops the next check scheduled at or before `now`. The caller must reschedule the lease or
+    /// mark it as due.
     pub(crate) fn take_check(&mut self, now: LeaseTime) -> Option<LeaseKey> {
         while let Some(next) = self.checks.peek_mut()
             && next.0.0 <= now
@@ -97,8 +98,8 @@ impl LeaseTable {
         None
     }
 
-    /// Leaves one check for each lease. Equal checks of a lease are all current, so a filter could
-    /// leave them all.
+    /// Rebuilds the heap with one entry per scheduled lease. Filtering with `is_current` wouldn't
+    /// remove duplicates.
     fn remove_stale_checks(&mut self) {
         let leases = self.leases.iter();
         let checks = leases.filter_map(|(key, lease)| match lease.next_check {
@@ -141,9 +142,9 @@ mod tests {
     use super::*;
     use crate::instances::lease::state::{LeaderTerm, LeaseGrant};
 
-    /// Otherwise each new check would visit all of them.
+    /// If duplicates survived compaction, every new check would trigger another full scan.
     #[test]
-    fn equal_checks_of_a_lease_do_not_accumulate() {
+    fn duplicate_checks_do_not_accumulate() {
         let key = LeaseKey {
             service: ServiceName::parse("cart").expect("valid"),
             instance: InstanceId::parse("a").expect("valid"),

@@ -1,4 +1,4 @@
-//! Tests of lease expiry in simulated lease time.
+//! Lease expiry tests, using simulated time.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ const TTL: Duration = Duration::from_secs(15);
 const HOLD: Duration = Duration::from_secs(60);
 const STEP: Duration = Duration::from_millis(100);
 
-/// Runs one check of the lessor and applies its commands, as `LessorTask` does.
+/// Runs one lessor check and applies the resulting commands, as `LessorTask` does.
 fn step(lessor: &mut Lessor, registry: &mut Registry) {
     let mut elapsed = STEP;
     while let Some(command) = lessor.propose(elapsed) {
@@ -48,10 +48,10 @@ fn step(lessor: &mut Lessor, registry: &mut Registry) {
     }
 }
 
-/// The replica through which keepalives come by default.
+/// The replica that receives keepalives by default.
 const LOCAL_REPLICA: ReplicaId = ReplicaId(1);
 
-/// The leases of a leader, and the registry to which its commands are applied.
+/// A leader's leases, and the registry that its commands are applied to.
 struct Leader {
     leases: Leases,
     registry: Registry,
@@ -145,12 +145,12 @@ impl Leader {
     fn propose(&mut self) -> Option<ExpireLeases> {
         match self.leases.propose(self.now)? {
             Command::ExpireLeases(proposal) => Some(proposal),
-            other => panic!("not a judgement: {other:?}"),
+            other => panic!("expected ExpireLeases, got {other:?}"),
         }
     }
 
-    /// Proposes and applies commands until none is left, now and in the next check: a lease that
-    /// became due is removed one check later.
+    /// Proposes and applies all pending commands. This takes two rounds, because a lease is removed
+    /// one check after it becomes due.
     fn settle(&mut self) {
         for _ in 0..2 {
             while let Some(proposal) = self.propose() {
@@ -172,7 +172,8 @@ impl Leader {
         (instance.lease == key.lease).then(|| instance.status())
     }
 
-    /// Whether the lease is SUSPECT in the applied state, whatever status the instance declared.
+    /// Returns `true` if the lease is suspect in the applied state, regardless of its declared
+    /// status.
     fn is_suspect(&self, key: &LeaseKey) -> bool {
         let service = self.registry.service(&key.service);
         let instance = service.and_then(|service| service.instance(&key.instance));
@@ -199,7 +200,7 @@ fn lease_with_keepalives_stays_ready() {
 }
 
 #[test]
-fn silent_lease_is_suspect_at_two_thirds_of_the_ttl_and_expires_at_the_ttl() {
+fn unrenewed_lease_is_suspect_at_two_thirds_of_ttl_and_expires_at_ttl() {
     let mut leader = Leader::new();
     let key = leader.register("catalog", "a");
     leader.advance(TTL / 3);
@@ -232,7 +233,7 @@ fn only_suspect_instances_are_removed() {
 }
 
 #[test]
-fn keepalive_ends_suspect() {
+fn keepalive_revives_suspect_lease() {
     let mut leader = Leader::new();
     let key = leader.register("catalog", "a");
     leader.advance(TTL * 2 / 3);
@@ -247,7 +248,7 @@ fn keepalive_ends_suspect() {
 }
 
 #[test]
-fn keepalive_during_the_proposal_of_suspect_ends_it() {
+fn keepalive_racing_with_suspect_proposal_revives_lease() {
     let mut leader = Leader::new();
     let key = leader.register("catalog", "a");
     leader.advance(TTL * 2 / 3);
@@ -280,7 +281,7 @@ fn lease_of_a_broken_stream_is_suspect_within_a_second() {
 }
 
 #[test]
-fn time_counts_from_the_first_of_several_broken_streams() {
+fn grace_period_starts_at_first_broken_stream() {
     let mut leader = Leader::new();
     let key = leader.register("catalog", "a");
     for _ in 0..5 {
@@ -295,7 +296,7 @@ fn time_counts_from_the_first_of_several_broken_streams() {
 }
 
 #[test]
-fn new_leader_ignores_broken_streams_of_leases_without_keepalives() {
+fn new_leader_accepts_broken_stream_report_from_any_replica() {
     let mut leader = Leader::new();
     let key = leader.register("catalog", "a");
     let keys = std::slice::from_ref(&key);
@@ -346,7 +347,7 @@ fn broken_stream_is_ignored_after_the_lease_moved_to_another_replica() {
 }
 
 #[test]
-fn new_leader_grants_one_whole_ttl() {
+fn new_leader_grants_full_ttl() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 2);
     leader.advance(TTL * 2 / 3);
@@ -354,7 +355,7 @@ fn new_leader_grants_one_whole_ttl() {
     leader.leases.become_follower();
     leader.advance(TTL * 5);
     leader.settle();
-    assert_eq!(leader.left(&keys), 2, "a follower judges nobody");
+    assert_eq!(leader.left(&keys), 2, "followers must not expire leases");
 
     leader.leases.become_leader(leader.now, TERM);
     leader.advance(TTL - Duration::from_millis(1));
@@ -366,7 +367,7 @@ fn new_leader_grants_one_whole_ttl() {
 }
 
 #[test]
-fn new_leader_has_no_state_of_its_last_term() {
+fn reelected_leader_discards_state_from_previous_term() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 4);
     leader
@@ -405,7 +406,7 @@ fn unknown_and_replaced_leases_are_lost() {
 }
 
 #[test]
-fn lost_proposal_is_repeated() {
+fn lost_proposal_is_retried() {
     let mut leader = Leader::new();
     leader.register("catalog", "a");
     leader.advance(TTL * 2 / 3);

@@ -1,7 +1,7 @@
-//! Writes the set of instances that a source has sent for one service.
+//! Reconciles a service's instances with the set sent by a source.
 //!
-//! The state machine checks whether the service allows that source, because that right is a part of
-//! the registry.
+//! Whether the source may write to the service is replicated state, so the state machine checks
+//! that permission.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::instances::Instances;
 use crate::instances::sources::{CloseReason, StreamKey};
 use crate::wall_clock;
 
-/// Writes for one stream.
+/// Writes instances on behalf of one source stream.
 #[derive(Clone)]
 pub(crate) struct SourceWriter {
     pub(crate) cluster: Arc<Cluster>,
@@ -37,10 +37,15 @@ pub(crate) struct SourceWriter {
 }
 
 impl SourceWriter {
-    /// Makes the registry equal to the set. An invalid instance is refused, and the others are
-    /// written.
+    /// Updates the registry to match `set`. Invalid instances are rejected individually, without
+    /// affecting the rest.
+    ///
+    /// # Cancel safety
+    ///
+    /// Once started, the write completes in the background even if this future is dropped.
     pub(crate) async fn write(self, set: ServiceInstances) -> Result<SyncResult, Status> {
-        // The task keeps the lock until its commands are applied, also if the stream breaks.
+        // Spawn a task so that the lock is held until the commands are applied, even if the stream
+        // breaks.
         let write = async move {
             let _lock = self.lock().await?;
             self.write_locked(set).await
@@ -50,10 +55,10 @@ impl SourceWriter {
             .map_err(|error| Status::unavailable(error.to_string()))?
     }
 
-    /// Removes the instances of this source from all services that are not in `kept`.
+    /// Removes this source's instances from every service that isn't in `kept`.
     pub(crate) async fn remove_others(self, kept: SourceServices) -> Result<(), Status> {
-        // The stream that was active before may still be adding a service. Taking the lock waits
-        // for that write, so that the registry below has the service.
+        // The previously active stream may still be adding a service. Wait for that write before
+        // reading the registry.
         drop(self.lock().await?);
 
         let registry = self.cluster.raft.registry();
@@ -74,7 +79,7 @@ impl SourceWriter {
         Ok(())
     }
 
-    /// Waits until no other set of the source is being written. Fails if the stream is not active.
+    /// Acquires the source's write lock. Fails if the stream isn't active.
     async fn lock(&self) -> Result<OwnedMutexGuard<()>, Status> {
         let lock = || {
             let lock = self.instances.sources.write_lock(&self.key);
@@ -82,7 +87,7 @@ impl SourceWriter {
         };
         let guard = lock()?.lock_owned().await;
 
-        // The stream may have been replaced while it waited.
+        // The stream may have been replaced while waiting for the lock.
         lock()?;
         Ok(guard)
     }
@@ -118,7 +123,7 @@ impl SourceWriter {
         if self.key.source.is_link() {
             for local in handle.registry().take_local_addresses(&service, &mut put) {
                 let reason = format!(
-                    "an instance in this region has the address {}",
+                    "address {} is already used by an instance in this region",
                     local.address
                 );
                 result
@@ -147,7 +152,7 @@ impl SourceWriter {
         Ok(result)
     }
 
-    /// Writes one part of the difference. Adds its revision and its refused instances to `result`.
+    /// Writes one chunk of the diff, recording its revision and any rejected instances in `result`.
     async fn write_chunk(
         &self,
         chunk: SyncInstances,
@@ -155,7 +160,7 @@ impl SourceWriter {
     ) -> Result<(), Status> {
         let handle = &self.cluster.raft;
 
-        // A command that changes nothing stays out of the log.
+        // Plan the command first, to keep no-ops out of the log.
         let plan = move |registry: &Registry| {
             let command = Command::SyncInstances(chunk);
             registry.plan(&command).map(|outcome| (command, outcome))
@@ -182,7 +187,8 @@ impl SourceWriter {
         Ok(())
     }
 
-    /// A stream may remove an instance only if it knows all instances of that namespace.
+    /// Returns `true` if the instance belongs to this source and the stream has a complete view of
+    /// its namespace.
     fn may_remove(&self, service: &ServiceName, id: &InstanceId) -> bool {
         let Some(instance) = self.registered(service, id) else {
             return false;
@@ -203,8 +209,8 @@ impl SourceWriter {
             .cloned()
     }
 
-    /// Fills in the attributes that an instance must keep. `None` if the instance must keep its
-    /// attributes, but is not registered.
+    /// Copies the stored attributes into `wire` if it sets `keep_attributes`. Returns `None` if
+    /// there is no registered instance to copy from.
     fn with_attributes(
         &self,
         service: &ServiceName,
@@ -224,7 +230,7 @@ impl SourceWriter {
         Some(wire)
     }
 
-    /// Converts the instances. Adds the instances that cannot be used to `invalid`.
+    /// Validates and converts `instances`, appending any rejections to `invalid`.
     fn valid_instances(
         &self,
         service: &ServiceName,
@@ -235,11 +241,11 @@ impl SourceWriter {
         let mut check = |wire| {
             let wire = self
                 .with_attributes(service, wire)
-                .ok_or("its attributes are not known")?;
+                .ok_or("cannot keep the attributes of an unregistered instance")?;
             let instance =
                 convert::synced_instance(service, wire).map_err(|invalid| invalid.to_string())?;
             if !ids.insert(instance.id.clone()) {
-                return Err("its id must occur only once".to_owned());
+                return Err("duplicate instance ID".to_owned());
             }
             let too_large = self.cluster.quota_error(service, &instance.group);
             too_large.map_or(Ok(instance), Err)
@@ -276,7 +282,7 @@ pub(crate) fn close_status(cluster: &Cluster, reason: CloseReason) -> Status {
             cluster.id
         )),
         CloseReason::Replaced => {
-            Status::aborted("this stream of the source is not the active one; open a new stream")
+            Status::aborted("this stream is not the source's active stream; open a new one")
         }
     }
 }

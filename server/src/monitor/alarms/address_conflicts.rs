@@ -1,4 +1,4 @@
-//! Alarms for addresses that several processes have registered (pure).
+//! Alarms for addresses registered by more than one process (pure).
 
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::address_index::{AddressConflict, UnprovenClaim};
@@ -6,11 +6,10 @@ use trimtab_registry::notice::Verb;
 
 use super::{action, alarm, command};
 
-/// Maximum number of conflicts described for a service.
+/// Maximum number of conflicts to report individually per service.
 const LISTED_MAX: usize = 3;
 
-/// Returns an alarm for each address that two processes registered, if the registry cannot decide
-/// which one has it.
+/// Returns alarms for the address conflicts that the registry can't resolve automatically.
 pub(super) fn alarms(conflicts: &[AddressConflict], claims: &[UnprovenClaim]) -> Vec<Alarm> {
     let mut all = claims
         .iter()
@@ -20,7 +19,7 @@ pub(super) fn alarms(conflicts: &[AddressConflict], claims: &[UnprovenClaim]) ->
 
     let more = all.count();
     if more > 0 {
-        let message = format!("several processes registered {more} more addresses of this service");
+        let message = format!("address conflicts not shown: {more}");
         alarms.push(alarm(AlarmKind::InstanceConflict, message));
     }
     alarms
@@ -34,40 +33,41 @@ fn conflict_alarm(conflict: &AddressConflict) -> Option<Alarm> {
     let address = &conflict.address;
     let id = other.id();
     let message = format!(
-        "several processes registered address {address}: instance {id} of {service} {} and \
-         instance {} of {holder_service} {}",
+        "address {address} is registered by both {id} ({service} {}) and {} ({holder_service} {})",
         other.group(),
         holder.id(),
         holder.group(),
     );
 
-    // Only a client on the host of the address proves that its process may be the one there.
-    // Otherwise a service could make operators drain instances of others, by registering their
+    // Only suggest a drain if the holder registered from the address's own host. Without this
+    // check, a service could trick operators into draining another's instances by registering their
     // addresses.
     let action = if holder.may_take_address() {
         action(Verb::Drain, service, id.as_str())
     } else {
         None
     };
-    let or = if action.is_some() { ", or" } else { "" };
+    let or = if action.is_some() { ", or drain it" } else { "" };
     Some(Alarm {
-        details: vec![format!("Calls to {id} may reach the other one")],
-        advice: format!("Stop the process that does not listen there{or}"),
+        details: vec![format!("Requests to {id} may reach the wrong process")],
+        advice: format!("Stop the instance that isn't listening on that address{or}"),
         action,
         ..alarm(AlarmKind::InstanceConflict, message)
     })
 }
 
-/// The claim may be false. So the alarm names its identity, and advises the drain of a live
-/// instance only after a check.
+/// Builds the alarm for an unverified claim to an address.
+///
+/// The claim may be false, so the alarm names who made it and asks the operator to check before
+/// draining a live instance.
 fn claim_alarm(claim: &UnprovenClaim) -> Alarm {
     let (service, earlier) = &claim.earlier;
     let (later_service, later) = &claim.later;
     let id = earlier.id();
     let later_id = later.id();
     let message = format!(
-        "{} registered instance {later_id} of {later_service} {} at {}, the address of instance \
-         {id} of {service} {}",
+        "{} registered {later_id} ({later_service} {}) at {}, which is already used by {id} \
+         ({service} {})",
         later.registered_by(),
         later.group(),
         later.address(),
@@ -76,17 +76,18 @@ fn claim_alarm(claim: &UnprovenClaim) -> Alarm {
 
     let drain = format!("trimtab instance drain {service} {id}");
     let (advice, next_step) = if earlier.suspect_since().is_some() {
-        // The lease ends within its TTL. A drain without an end would stay when the process starts
-        // again.
+        // The lease expires within one TTL, so limit the drain to that. An indefinite drain would
+        // still apply after the process restarts.
         let seconds = earlier.ttl().as_millis().div_ceil(1_000);
         (
-            format!("{id} sends no keepalives. If its process has ended"),
+            format!("{id} has stopped sending keepalives. If it has exited, drain it"),
             command(format!("{drain} --for {seconds}s")),
         )
     } else {
         (
             format!(
-                "Check which process listens there, and stop the other one. Or drain it: `{drain}`, or"
+                "Check which instance is listening there, then stop the other or drain it with \
+                 `{drain}` or"
             ),
             action(Verb::Drain, later_service, later_id.as_str()),
         )
@@ -94,8 +95,8 @@ fn claim_alarm(claim: &UnprovenClaim) -> Alarm {
 
     Alarm {
         details: vec![
-            "Nothing proves that it has this address now, for example because of NAT".to_owned(),
-            "Calls to one may reach the other".to_owned(),
+            "The registry can't verify which one owns the address, possibly because of NAT".to_owned(),
+            "Requests may reach the wrong process".to_owned(),
         ],
         advice,
         action: next_step,

@@ -1,4 +1,4 @@
-//! Alarms about callers that use an older route, reject updates, or cannot be counted (pure).
+//! Alarms for callers that lag behind the route, reject updates or can't be counted (pure).
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use trimtab_proto::internal::v1::CallerAck;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::notice::Verb;
+use trimtab_registry::plural::pluralize;
 use trimtab_registry::printable::quoted;
 use trimtab_registry::timestamp::Timestamp;
 
@@ -16,20 +17,25 @@ use crate::monitor::lagging_callers::{CallerLag, lag};
 
 const LISTED_MAX: usize = 5;
 
-/// Time after which a caller is late, unless it polls or caches.
+/// How long a caller may take to ack a change. Callers that poll or cache are allowed longer.
 const ALARM_AFTER: Duration = Duration::from_secs(2);
 
-/// The callers of a service. Only `count` decides about alarms, so all screens have the same.
+/// Facts about a service's callers.
+///
+/// Only `count` determines whether an alarm fires, so the service list and the detailed status
+/// always agree.
 #[derive(Debug, Default)]
 pub(crate) struct CallerFacts<'a> {
     pub(crate) count: CallerCount,
-    /// The callers that the message can name. It is empty in a list of many services.
+    /// Lagging callers to name in the message. Empty when listing multiple services.
     pub(crate) lagging: &'a [CallerLag<'a>],
-    /// The caller whose reason the message gives. Callers of one kind reject for the same reason.
+    /// A representative caller whose rejection is quoted. Callers of the same kind reject updates
+    /// for the same reason.
     pub(crate) rejection: Option<&'a CallerAck>,
 }
 
-/// One alarm for all callers that are late. `changes` has the route revisions and their age.
+/// Returns a single alarm covering all lagging callers. `changes` holds each route revision and its
+/// age.
 pub(super) fn late(
     service: &ServiceName,
     callers: &CallerFacts<'_>,
@@ -44,11 +50,11 @@ pub(super) fn late(
 
     let raised = if callers.lagging.is_empty() {
         let lagging = count.callers.saturating_sub(count.confirmed);
-        let message = format!("{lagging} of {} callers use an older route", count.callers);
+        let message = format!("{lagging} of {} callers are using an outdated route", count.callers);
         without_names(service, AlarmKind::CallersLagging, message)
     } else {
         let message = format!(
-            "callers that use an older route: {}",
+            "callers are using an outdated route: {}",
             lagging_names(callers.lagging)
         );
         alarm(AlarmKind::CallersLagging, message)
@@ -82,7 +88,7 @@ fn lagging_names(lagging: &[CallerLag<'_>]) -> String {
     }
 }
 
-/// One alarm for all callers that reject updates.
+/// Returns a single alarm covering all callers that reject updates.
 pub(super) fn rejections(service: &ServiceName, callers: &CallerFacts<'_>) -> Option<Alarm> {
     let rejecting = callers.count.rejecting;
     if rejecting == 0 {
@@ -91,11 +97,11 @@ pub(super) fn rejections(service: &ServiceName, callers: &CallerFacts<'_>) -> Op
 
     let kind = AlarmKind::UpdatesRejected;
     let message =
-        format!("{rejecting} of the callers reject updates and keep their last configuration");
+        format!("{} rejected an update and kept the previous configuration", pluralize(rejecting, "caller"));
     Some(match callers.rejection {
         Some(first) => {
             let name = quoted(&format!("{} ({})", first.name, first.kind));
-            alarm(kind, format!("{message}; {name}: {:?}", first.nack_message))
+            alarm(kind, format!("{message}; {name} reported {:?}", first.nack_message))
         }
         None => without_names(service, kind, message),
     })
@@ -103,13 +109,13 @@ pub(super) fn rejections(service: &ServiceName, callers: &CallerFacts<'_>) -> Op
 
 fn without_names(service: &ServiceName, kind: AlarmKind, message: String) -> Alarm {
     Alarm {
-        advice: "To see which".to_owned(),
+        advice: "To list them".to_owned(),
         action: action(Verb::Status, service, ""),
         ..alarm(kind, message)
     }
 }
 
-/// One alarm for each of these reasons why callers may be missing.
+/// Returns an alarm for each reason that the caller list may be incomplete.
 pub(in crate::monitor) fn unknown(
     reasons: impl IntoIterator<Item = String>,
 ) -> impl Iterator<Item = Alarm> {
@@ -121,7 +127,7 @@ pub(in crate::monitor) fn unknown(
 mod tests {
     use super::*;
 
-    /// The alarm about a caller that has missed a change of this age, in seconds.
+    /// Returns the alarm for a caller that missed a change `age` seconds ago.
     fn alarm_after(age: u64, confirms_within: u32, lagging: &[CallerLag<'_>]) -> Option<Alarm> {
         let mut callers = CallerFacts {
             lagging,
@@ -139,11 +145,11 @@ mod tests {
     }
 
     #[test]
-    fn callers_are_late_after_2_seconds_or_after_the_time_of_their_profile() {
+    fn lag_threshold_is_2_seconds_unless_profile_allows_longer() {
         for (confirms_within, age) in [(0, 2), (10, 10)] {
             assert_eq!(alarm_after(age - 1, confirms_within, &[]), None);
             let raised = alarm_after(age, confirms_within, &[]).expect("an alarm");
-            assert_eq!(raised.message, "1 of 3 callers use an older route");
+            assert_eq!(raised.message, "1 of 3 callers are using an outdated route");
         }
     }
 
@@ -159,7 +165,7 @@ mod tests {
         let raised = alarm_after(240, 0, &lagging).expect("an alarm");
         assert_eq!(
             raised.message,
-            "callers that use an older route: \"web-3\" for 240 s"
+            "callers are using an outdated route: \"web-3\" for 240 s"
         );
         assert_eq!(raised.since.map(|since| since.seconds), Some(760));
     }

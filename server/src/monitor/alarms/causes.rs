@@ -1,6 +1,7 @@
-//! Joins the alarms of several services to one incident, with a cause and its symptoms (pure).
+//! Correlates alarms across services into incidents, each with a cause and its symptoms (pure).
 //!
-//! Only the alarms of a service give advice about that service. A symptom just names its cause.
+//! Advice about a service only appears in that service's own alarms. A symptom just points to its
+//! likely cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,21 +13,23 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
 
-/// The most affected services that an alarm lists.
+/// Maximum number of affected services listed in an alarm.
 const AFFECTED_MAX: usize = 20;
 
-/// The most changes that an alarm lists.
+/// Maximum number of recent changes listed in an alarm.
 const CHANGES_MAX: usize = 5;
 
-/// The incidents among some services.
+/// The incidents found in a set of services.
 pub(in crate::monitor) struct Incidents {
     degraded: AlarmsByService,
-    /// The likely cause of each service that only shows a symptom.
+    /// Maps each service whose errors are only a symptom to its likely cause.
     causes: BTreeMap<ServiceName, LikelyCause>,
 }
 
-/// The services that have an alarm about their calls or instances. Of two descriptions of one
-/// service, the later one counts. An alarm without a start counts as new.
+/// Returns the services that have an alarm about their requests or instances.
+///
+/// If a service appears twice, the last description wins. Alarms without a start time are treated
+/// as starting at `now`.
 pub(in crate::monitor) fn degraded<'a>(
     services: impl IntoIterator<Item = &'a DescribeResponse>,
     now: Timestamp,
@@ -58,9 +61,9 @@ fn degradation(service: &DescribeResponse, now: Timestamp) -> Option<AlarmSummar
         .map(start)
         .min()?;
 
-    // The releases of a service share their dependencies. So if only one of them fails, that
-    // release is a more likely cause than a dependency. But a release with all calls was compared
-    // with calls from before its switch, and a dependency may have failed since.
+    // Releases share their dependencies, so if only one is failing, it is probably at fault. That
+    // only holds while traffic is split: a release with 100% is compared against requests from
+    // before the switch, and a dependency may have failed since.
     let is_split = service.route().weights.len() > 1;
     let has_own_cause = service.alarms.iter().any(|alarm| match alarm.kind() {
         AlarmKind::ReleaseHighErrorRate => is_split,
@@ -88,8 +91,7 @@ pub(in crate::monitor) fn is_health_alarm(alarm: &Alarm) -> bool {
 }
 
 impl Incidents {
-    /// Finds the incidents among `services`. Of two descriptions of one service, the later one
-    /// counts.
+    /// Finds the incidents among `services`. If a service appears twice, the last description wins.
     pub(in crate::monitor) fn find<'a>(
         services: impl Iterator<Item = &'a DescribeResponse> + Clone,
         failed_requests: &FailedRequests,
@@ -118,9 +120,10 @@ impl Incidents {
         Self { degraded, causes }
     }
 
-    /// Adds the incident to the alarms of a service. If the service only shows a symptom, its
-    /// `HighErrorRate` alarms name the cause. Otherwise its first alarm about calls or instances lists
-    /// the affected services, and the recent changes of this service and of the affected ones.
+    /// Annotates a service's alarms with its role in an incident.
+    ///
+    /// For a symptom, the error rate alarms point to the likely cause. For any other service, the
+    /// first health alarm lists the services it affects and any recent changes to it or to them.
     pub(in crate::monitor) fn explain(
         &self,
         service: &mut DescribeResponse,
@@ -186,7 +189,7 @@ fn add_affected(affected: &[&ServiceName], alarm: &mut Alarm) {
         .map(ToString::to_string)
         .collect();
 
-    let mut sentence = format!("This affects {}", alarm.affected.join(", "));
+    let mut sentence = format!("Also affects {}", alarm.affected.join(", "));
     if affected.len() > AFFECTED_MAX {
         sentence += &format!(" and {} more", affected.len() - AFFECTED_MAX);
     }

@@ -1,4 +1,4 @@
-//! Alarms about certificates that end soon, files that cannot be used, and connections without TLS.
+//! Alarms for expiring certificates, invalid certificate files and plaintext connections.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,19 +15,18 @@ use crate::convert;
 use crate::monitor::Monitor;
 use crate::monitor::certificates;
 
-/// Maximum number of alarms about clients.
+/// Maximum number of client certificates to report individually.
 const LISTED_MAX: usize = 10;
 
 const DAY: u64 = 86_400;
 
-/// The last second that can be shown: the end of the year 9999.
+/// The latest Unix time that can be formatted, at the end of the year 9999.
 const TIMESTAMP_MAX: u64 = 253_402_300_799;
 
-/// An alarm about a certificate that was not renewed becomes critical this many seconds before the
-/// certificate ends.
+/// How long before expiration an unrenewed certificate's alarm becomes critical.
 const CRITICAL_SECONDS: u64 = 7 * DAY;
 
-/// The highest severity of the alarms about the certificates of this replica and of its clients.
+/// Returns the highest severity among the certificate alarms for this replica and its clients.
 pub(crate) fn highest_severity(monitor: &Monitor) -> Severity {
     let now = credentials::now();
     let status = certificates::status(monitor);
@@ -40,27 +39,27 @@ pub(crate) fn highest_severity(monitor: &Monitor) -> Severity {
         .unwrap_or_default()
 }
 
-/// Stands for all alarms about certificates in a response about services.
+/// Returns a single alarm that summarizes all certificate alarms in the service list.
 pub(in crate::monitor) fn summary(highest: Severity) -> Option<Alarm> {
     let (kind, message) = match highest {
         Severity::Unspecified => return None,
         Severity::Warning | Severity::Error => (
             AlarmKind::CertificateRenewalDue,
-            "certificates must be replaced",
+            "some certificates need to be replaced",
         ),
         Severity::Critical => (
             AlarmKind::CertificateExpiring,
-            "certificates must be replaced now: they end within 7 days, or have ended",
+            "some certificates have expired or will expire within 7 days",
         ),
     };
     Some(Alarm {
-        advice: "To see which".to_owned(),
+        advice: "To list them".to_owned(),
         action: command("trimtab cluster status"),
         ..alarm(kind, message)
     })
 }
 
-/// The kind of the alarm about a certificate that is due for renewal.
+/// Returns the alarm kind for a certificate that is due for renewal.
 fn expiry_alarm_kind(expiry: u64, now: u64) -> AlarmKind {
     if expiry < now.saturating_add(CRITICAL_SECONDS) {
         AlarmKind::CertificateExpiring
@@ -69,7 +68,7 @@ fn expiry_alarm_kind(expiry: u64, now: u64) -> AlarmKind {
     }
 }
 
-/// Alarms about the certificate files of this replica.
+/// Returns the alarms for this replica's own certificate files.
 pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
     let Some(tls) = monitor.net.tls.as_deref() else {
         return Vec::new();
@@ -89,7 +88,8 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     if let Some(error) = tls.credentials.problem() {
         let message = format!(
-            "replica {id} cannot use its new certificate files, and uses the earlier ones: {error}"
+            "replica {id} failed to reload its certificate and is still using the previous one: \
+             {error}"
         );
         alarms.push(replica_alarm(id, AlarmKind::CertificateInvalid, message));
     }
@@ -101,8 +101,8 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
     };
     if !matches_replica {
         let message = format!(
-            "the certificate in {directory} belongs to {}, not to replica {id}: other replicas \
-             refuse it",
+            "peers will reject replica {id} because the certificate in {directory} was issued to \
+             {}",
             certificate.identity
         );
         alarms.push(Alarm {
@@ -114,7 +114,7 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
 
     if now >= certificate.renewal_due() {
         let expiry = format_expiry(certificate.not_after, now);
-        let message = format!("the certificate of replica {id} {expiry}");
+        let message = format!("replica {id}'s certificate {expiry}");
         alarms.push(Alarm {
             advice: replace,
             action: issue(certificate.identity.as_str()),
@@ -124,11 +124,11 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
 
     if now >= loaded.ca_renewal_due() {
         let expiry = format_expiry(loaded.ca_not_after(), now);
-        let message = format!("the CA of the certificate of replica {id} {expiry}");
+        let message = format!("replica {id}'s CA certificate {expiry}");
         alarms.push(Alarm {
             advice: format!(
-                "Add the next CA to the {CA_FILE} of all replicas and clients. Then replace the \
-                 certificate in {directory} with one of that CA"
+                "Add a new CA to {CA_FILE} on all replicas and clients, then reissue the \
+                 certificate in {directory} from it"
             ),
             ..due(loaded.ca_renewal_due(), loaded.ca_not_after(), message)
         });
@@ -136,8 +136,8 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
     alarms
 }
 
-/// Alarms about the clients of the replicas, ordered by the end of their certificates, and about
-/// their TLS settings. `now` is in seconds since 1970.
+/// Returns alarms for client certificates, soonest expiration first, followed by those for the
+/// replicas' TLS settings. `now` is Unix time in seconds.
 pub(crate) fn cluster_alarms(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm> {
     let clients = certificates::expiring_clients(replicas);
     let listed = clients.iter().take(LISTED_MAX);
@@ -145,7 +145,7 @@ pub(crate) fn cluster_alarms(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm>
 
     let more = clients.len() - alarms.len();
     if more > 0 {
-        let message = format!("the certificates of {more} more identities end soon or have ended");
+        let message = format!("expiring or expired certificates not shown: {more}");
         alarms.push(Alarm {
             action: command("trimtab auth clients"),
             ..alarm(AlarmKind::CertificateRenewalDue, message)
@@ -168,9 +168,9 @@ fn client_alarm(client: &ExpiringCertificate, now: u64) -> Alarm {
 
     if client.rejected {
         let message = format!(
-            "{identity} is refused: its certificate {expiry}, and the grace period is over"
+            "{identity} is being rejected: its certificate {expiry} and the grace period has ended"
         );
-        return build_alarm(AlarmKind::CertificateExpiring, message, "Replace it");
+        return build_alarm(AlarmKind::CertificateExpiring, message, "Renew the certificate");
     }
 
     if client.ca_expires_first {
@@ -182,39 +182,39 @@ fn client_alarm(client: &ExpiringCertificate, now: u64) -> Alarm {
     if !client.served_by.is_empty() {
         let others = match client.connections.saturating_sub(1) {
             0 => String::new(),
-            others => format!(", as do {others} more of {identity}"),
+            others => format!(" (plus {others} more with identity {identity})"),
         };
         let instance = &client.served_by;
         let message = format!("instance {instance} serves a certificate that {expiry}{others}");
-        let advice = "Reload or restart the program when its files are replaced";
+        let advice = "Renew the certificate, then reload or restart the application";
         return build_alarm(expiry_alarm_kind(client.expires_at, now), message, advice);
     }
 
     let message = match client.connections {
-        1 => format!("1 connection of {identity} uses a certificate that {expiry}"),
-        count => format!("{count} connections of {identity} use a certificate that {expiry}"),
+        1 => format!("1 connection from {identity} uses a certificate that {expiry}"),
+        count => format!("{count} connections from {identity} use a certificate that {expiry}"),
     };
     build_alarm(
         expiry_alarm_kind(client.expires_at, now),
         message,
-        "Replace it",
+        "Renew the certificate",
     )
 }
 
-/// The alarm if two replicas trust different CAs. A replica that still trusts an old CA accepts
-/// clients that the others refuse.
+/// Returns an alarm if replicas trust different CAs, since one could accept clients that the others
+/// reject.
 fn ca_mismatch(replicas: &[ReplicaStatus]) -> Option<Alarm> {
     let mut cas = replicas
         .iter()
         .filter_map(|replica| Some((replica.id, &replica.certificates.as_ref()?.ca_keys)))
-        // A replica of an earlier version sends no keys, which must not count as a difference.
+        // Older versions don't report their CA keys, which isn't a mismatch.
         .filter(|(_, keys)| !keys.is_empty());
     let (first, expected) = cas.next()?;
     let (other, _) = cas.find(|(_, keys)| *keys != expected)?;
 
     let message = format!("replicas {first} and {other} trust different CAs");
     Some(Alarm {
-        advice: format!("Put the same {CA_FILE} into the --tls directory of all replicas"),
+        advice: format!("Use the same {CA_FILE} in every replica's --tls directory"),
         ..alarm(AlarmKind::CertificateInvalid, message)
     })
 }
@@ -223,15 +223,15 @@ fn plaintext(replicas: &[ReplicaStatus]) -> Option<Alarm> {
     let open = || replicas.iter().filter(|replica| replica.accepts_plaintext);
     let (advice, next) = match open().next()?.certificates {
         Some(_) => (
-            "To see which clients use them",
+            "To list plaintext clients",
             "trimtab auth clients --plaintext",
         ),
-        None => ("To make certificates", "trimtab cert cluster HOST..."),
+        None => ("To generate certificates", "trimtab cert cluster HOST..."),
     };
 
     let ids: Vec<String> = open().map(|replica| replica.id.to_string()).collect();
     let message = format!(
-        "connections without TLS have all rights, and these replicas accept them: {}",
+        "plaintext connections have full permissions on these replicas: {}",
         ids.join(", ")
     );
     Some(Alarm {
@@ -241,15 +241,17 @@ fn plaintext(replicas: &[ReplicaStatus]) -> Option<Alarm> {
     })
 }
 
-/// The command that makes a new certificate, if `trimtab cert` can have made the old one.
+/// Returns the command to reissue a certificate, if `identity` is one that `trimtab cert` can
+/// issue.
 fn issue(identity: &str) -> Option<Action> {
     let role = RoleMapping::builtin(&identity.into())?;
     command(issue_command(&role))
 }
 
-/// `ends today at 03:00 UTC`, for example. Both times are in seconds since 1970.
+/// Formats an expiration, such as `expires today at 03:00 UTC`. Both arguments are Unix times in
+/// seconds.
 fn format_expiry(at: u64, now: u64) -> String {
-    let verb = if at < now { "ended" } else { "ends" };
+    let verb = if at < now { "expired" } else { "expires" };
     let timestamp = SystemTime::UNIX_EPOCH + Duration::from_secs(at.min(TIMESTAMP_MAX));
     let timestamp = format_rfc3339_seconds(timestamp).to_string();
     let (date, time) = timestamp.split_once('T').unwrap_or_default();
@@ -296,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_of_all_replicas_are_added_by_identity() {
+    fn connections_are_summed_by_identity_across_replicas() {
         let catalog = "spiffe://trimtab/service/catalog";
         let replicas = [
             replica(1, &[(catalog, NOW + 7_200, 30), ("dns:web.corp", NOW, 1)]),
@@ -305,10 +307,11 @@ mod tests {
         assert_eq!(
             alarms_of(&replicas, NOW),
             [
-                "1 connection of dns:web.corp uses a certificate that ends today at 01:00 UTC. \
-                 Replace it",
-                "40 connections of spiffe://trimtab/service/catalog use a certificate that ends \
-                 today at 03:00 UTC. Replace it: trimtab cert issue service/catalog --out DIR",
+                "1 connection from dns:web.corp uses a certificate that expires today at 01:00 \
+                 UTC. Renew the certificate",
+                "40 connections from spiffe://trimtab/service/catalog use a certificate that \
+                 expires today at 03:00 UTC. Renew the certificate: trimtab cert issue \
+                 service/catalog --out DIR",
             ]
         );
     }
@@ -322,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn alarm_stays_critical_when_the_client_is_refused() {
+    fn alarm_stays_critical_when_client_is_rejected() {
         let client = ExpiringCertificate {
             expires_at: NOW - DAY,
             rejected: true,
@@ -335,7 +338,7 @@ mod tests {
     fn replicas_that_trust_different_cas_are_named() {
         let with_cas = |id, keys: &[u32]| {
             let mut replica = replica(id, &[]);
-            let certificates = replica.certificates.as_mut().expect("it uses TLS");
+            let certificates = replica.certificates.as_mut().expect("TLS is enabled");
             certificates.ca_keys = keys.to_vec();
             replica
         };
@@ -350,27 +353,27 @@ mod tests {
     }
 
     #[test]
-    fn end_names_the_day() {
+    fn formats_expiry_relative_to_today() {
         for (at, expected) in [
-            (NOW + DAY, "ends tomorrow at 01:00 UTC"),
-            (NOW + 2 * DAY, "ends on 2026-12-26 at 01:00 UTC"),
-            (NOW - 60, "ended today at 00:59 UTC"),
-            (NOW - DAY, "ended on 2026-12-23 at 01:00 UTC"),
-            (u64::MAX, "ends on 9999-12-31 at 23:59 UTC"),
+            (NOW + DAY, "expires tomorrow at 01:00 UTC"),
+            (NOW + 2 * DAY, "expires on 2026-12-26 at 01:00 UTC"),
+            (NOW - 60, "expired today at 00:59 UTC"),
+            (NOW - DAY, "expired on 2026-12-23 at 01:00 UTC"),
+            (u64::MAX, "expires on 9999-12-31 at 23:59 UTC"),
         ] {
             assert_eq!(format_expiry(at, NOW), expected);
         }
     }
 
     #[test]
-    fn replicas_without_tls_are_named_with_the_next_command() {
+    fn plaintext_alarm_lists_replicas_and_next_step() {
         let open = |replica| ReplicaStatus {
             accepts_plaintext: true,
             ..replica
         };
         let moving = alarms_of(&[open(replica(1, &[])), open(replica(3, &[]))], NOW);
         assert!(
-            moving[0].contains("accept them: 1, 3. To see which clients"),
+            moving[0].contains("these replicas: 1, 3. To list plaintext clients"),
             "{moving:?}"
         );
         let insecure = ReplicaStatus {

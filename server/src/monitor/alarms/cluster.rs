@@ -1,4 +1,4 @@
-//! Alarms that follow from the status of the replicas (pure).
+//! Alarms derived from the status that each replica reports (pure).
 
 use trimtab_proto::duration;
 use trimtab_proto::v1::{Alarm, AlarmKind, ReplicaRole, ReplicaStatus};
@@ -9,17 +9,17 @@ use super::replica::near_quota;
 use super::{certificates, mass_expiry, replica_alarm, since};
 use crate::raft::status::ConsensusStatus;
 
-/// A replica that is more entries behind than this has an alarm.
+/// Number of log entries that a replica may fall behind before an alarm fires.
 const LAG_ALARM_ENTRIES: u64 = 1_000;
 
-/// Free disk space below which there is an alarm, or twice the size of a snapshot if that is
+/// An alarm fires when free disk space drops below this or twice the snapshot size, whichever is
 /// larger.
 const DISK_ALARM_BYTES: u64 = 64 << 20;
 
-/// An alarm is raised when less than a tenth of the connections is left.
+/// An alarm fires when less than a tenth of the connection limit remains.
 const CONNECTION_HEADROOM_DIVISOR: u64 = 10;
 
-/// The alarms of the `replicas`. `consensus` is the status of this replica.
+/// Returns the alarms for `replicas`. `consensus` is the local replica's Raft status.
 pub(in crate::monitor) fn alarms(
     consensus: &ConsensusStatus,
     replicas: &[ReplicaStatus],
@@ -43,7 +43,7 @@ pub(in crate::monitor) fn alarms(
     alarms
 }
 
-/// The replica that reports to be the leader, in the highest term.
+/// Returns the replica that claims leadership in the highest term.
 pub(crate) fn self_declared_leader(replicas: &[ReplicaStatus]) -> Option<ReplicaId> {
     let leaders = replicas
         .iter()
@@ -59,17 +59,17 @@ fn no_leader(consensus: &ConsensusStatus, replicas: &[ReplicaStatus]) -> Option<
 
     let id = consensus.id;
     if let Some(leader) = self_declared_leader(replicas) {
-        let message = format!("replica {id} has no connection to the leader, replica {leader}");
+        let message = format!("replica {id} is not connected to the leader (replica {leader})");
         return Some(Alarm {
-            advice: "Look at the network between them".to_owned(),
+            advice: "Check the network between them".to_owned(),
             ..replica_alarm(id, AlarmKind::ReplicaUnreachable, message)
         });
     }
 
     let voters = replicas.iter().filter(|replica| !replica.is_learner);
     let message = format!(
-        "replica {id} has no leader: no changes are possible until most of the {} replicas with a \
-         vote reach each other",
+        "replica {id} has no leader; writes are unavailable until a majority of the {} voters \
+         reconnect",
         voters.count()
     );
     Some(replica_alarm(id, AlarmKind::NoLeader, message))
@@ -105,10 +105,10 @@ fn lagging(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now: Timestamp) 
     let reports_stuck = |leader: &&ReplicaStatus| leader.stuck_followers.contains(&id);
     if let Some(leader) = replicas.iter().find(reports_stuck) {
         return Some(Alarm {
-            advice: "Look at its log, its disk and the network between the two".to_owned(),
+            advice: "Check its logs, its disk and its connection to the leader".to_owned(),
             ..build_alarm(format!(
-                "replica {id} makes no progress: it has stored no entry of the leader, replica {}, \
-                 for 10 s or more, and may serve old routes",
+                "replica {id} hasn't replicated from the leader (replica {}) for at least 10 s \
+                 and may serve stale routes",
                 leader.id
             ))
         });
@@ -132,7 +132,8 @@ fn audit_log_failing(replica: &ReplicaStatus) -> Option<Alarm> {
     let problem = &replica.audit_error;
     (!problem.is_empty()).then(|| {
         let message =
-            format!("replica {id} cannot write its audit file, and changes continue: {problem}");
+            format!("replica {id} failed to write its audit log but is still accepting changes: \
+                 {problem}");
         replica_alarm(ReplicaId(id), AlarmKind::AuditLogFailing, message)
     })
 }
@@ -143,9 +144,9 @@ fn disk_low(replica: &ReplicaStatus) -> Option<Alarm> {
 
     let id = replica.id;
     let mebibytes = free >> 20;
-    let message = format!("replica {id} has {mebibytes} MiB left on the disk with its data");
+    let message = format!("replica {id} has {mebibytes} MiB left on its data disk");
     Some(Alarm {
-        advice: "Make room. When the disk is full, the replica halts".to_owned(),
+        advice: "Free up space, or the replica will halt when the disk fills".to_owned(),
         ..replica_alarm(ReplicaId(id), AlarmKind::ReplicaDisk, message)
     })
 }
@@ -156,16 +157,17 @@ fn connections_low(replica: &ReplicaStatus) -> Option<Alarm> {
     let max = replica.connections_max;
     (open > max - max / CONNECTION_HEADROOM_DIVISOR).then(|| {
         let message =
-            format!("replica {id} has {open} of at most {max} connections, and refuses more");
+            format!("replica {id} is using {open} of {max} connections and will reject new ones at \
+                 the limit");
         Alarm {
-            advice: "Find the clients that open them, or raise its limit of open files".to_owned(),
+            advice: "Find the clients responsible, or raise the replica's open file limit".to_owned(),
             ..replica_alarm(ReplicaId(id), AlarmKind::Overloaded, message)
         }
     })
 }
 
-/// An alarm if a replica does not reach others, although those others answer the replica that
-/// collects the status.
+/// Returns an alarm for a partial partition, where `replica` can't reach peers that the local
+/// replica can.
 fn broken_links(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<Alarm> {
     let is_reachable = |id: &&u64| {
         replicas
@@ -182,11 +184,11 @@ fn broken_links(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<A
     (!unresponsive.is_empty()).then(|| {
         let id = replica.id;
         let unresponsive = unresponsive.join(", ");
-        let message = format!("replica {id} answers, but does not reach replica {unresponsive}");
+        let message = format!("replica {id} is up but cannot reach these replicas: {unresponsive}");
         Alarm {
             advice: format!(
-                "Look at the network from {} to there, and at the addresses and certificates of \
-                 the replicas. Its log has the cause",
+                "Check its logs for the cause, then verify connectivity from {} and the \
+                 replicas' addresses and certificates",
                 replica.address
             ),
             ..replica_alarm(ReplicaId(id), AlarmKind::ReplicaUnreachable, message)
@@ -268,7 +270,7 @@ mod tests {
         };
         let found = alarms_with(2, &[healthy(1), leader, healthy(3)]);
         assert_eq!(found.len(), 1, "{found:?}");
-        assert!(found[0].starts_with("replica 3 makes no progress"));
+        assert!(found[0].starts_with("replica 3 hasn't replicated from the leader"));
     }
 
     #[test]
@@ -278,24 +280,23 @@ mod tests {
             ..healthy(2)
         };
         let found = alarms_with(0, &[healthy(1), leader]);
-        let alarm = "replica 1 has no connection to the leader, replica 2. Look at the network \
-                     between them";
+        let alarm = "replica 1 is not connected to the leader (replica 2). Check the network between them";
         assert_eq!(found, [alarm]);
         let found = alarms_with(0, &[healthy(1), healthy(2)]).concat();
         assert!(found.contains("replica 1 has no leader"), "{found}");
     }
 
     #[test]
-    fn replica_that_does_not_reach_the_others_is_named() {
+    fn partial_partition_raises_an_alarm() {
         let replica = |id, unresponsive_peers: &[u64]| ReplicaStatus {
             unresponsive_peers: unresponsive_peers.to_vec(),
             address: format!("registry-{id}:7070"),
             ..healthy(id)
         };
         let found = alarms_with(2, &[replica(1, &[]), replica(2, &[]), replica(3, &[1, 2])]);
-        let alarm = "replica 3 answers, but does not reach replica 1, 2. Look at the network from \
-                     registry-3:7070 to there, and at the addresses and certificates of the replicas. \
-                     Its log has the cause";
+        let alarm = "replica 3 is up but cannot reach these replicas: 1, 2. Check its logs for the \
+             cause, then verify connectivity from registry-3:7070 and the replicas' addresses and \
+             certificates";
         assert_eq!(found, [alarm]);
         let dead = ReplicaStatus {
             error: "replica 3 cannot be reached".to_owned(),
@@ -306,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn alarm_before_a_replica_has_no_connections_left() {
+    fn alarm_fires_near_connection_limit() {
         let with = |connections| ReplicaStatus {
             connections,
             connections_max: 1_000,
@@ -315,13 +316,13 @@ mod tests {
         assert_eq!(alarms_with(2, &[with(900)]), [""; 0]);
         let found = alarms_with(2, &[with(901)]).concat();
         assert!(
-            found.contains("replica 2 has 901 of at most 1000 connections"),
+            found.contains("replica 2 is using 901 of 1000 connections"),
             "{found}"
         );
         let few = ReplicaStatus {
             connections_max: 48,
             ..with(40)
         };
-        assert_eq!(alarms_with(2, &[few]), [""; 0], "five sixths");
+        assert_eq!(alarms_with(2, &[few]), [""; 0], "40 of 48 is below the threshold");
     }
 }

@@ -1,4 +1,4 @@
-//! The alarm about a failover to another region that would not work (pure).
+//! The alarm for a service that can't fail over to another region (pure).
 
 use trimtab_proto::v1::{Alarm, AlarmKind, SourceStatus};
 use trimtab_registry::instance::Status;
@@ -9,10 +9,10 @@ use trimtab_registry::view::ServiceView;
 
 use super::{action, alarm};
 
-/// The alarm for a `link` that the service allows. `stale_sources` has the sources that are silent.
+/// Returns an alarm if `link` is in `stale_sources` or has no ready instances.
 ///
-/// A link that stays silent loses its instances after some time. Both states have the same alarm,
-/// so it lasts until the link works again or is denied.
+/// A stale link eventually loses its instances. Both states use the same alarm, so it keeps firing
+/// until the link recovers or is denied.
 pub(in crate::monitor) fn broken(
     view: &ServiceView,
     link: &SourceName,
@@ -28,13 +28,13 @@ pub(in crate::monitor) fn broken(
 
     let message = match status {
         _ if !has_ready_instance => {
-            format!("{service} cannot fail over, because {link} has no ready instance")
+            format!("{service} cannot fail over because {link} has no ready instances")
         }
-        Some(_) => format!("a failover of {service} may not work, because {link} is silent"),
+        Some(_) => format!("{service} may be unable to fail over because {link} has stopped syncing"),
         None => return None,
     };
     let details = status.map(|source| match source.problem.as_str() {
-        "" => "No process of the link is connected".to_owned(),
+        "" => "No link process is connected".to_owned(),
         problem => format!("The link reports {}", quoted(problem)),
     });
 
@@ -42,7 +42,8 @@ pub(in crate::monitor) fn broken(
         group: link.to_string(),
         details: details.into_iter().collect(),
         advice:
-            "See that `trimtab link` runs, and read its log. If the link is not needed any more"
+            "Check that `trimtab link` is running, and review its logs. If you no longer need \
+             the link"
                 .to_owned(),
         action: action(Verb::DenySource, service, link.as_str()),
         ..alarm(AlarmKind::FailoverUnavailable, message)

@@ -1,4 +1,4 @@
-//! Alarms about instances that are suspect, too few, or share an id (pure).
+//! Alarms for suspect instances, low capacity and duplicate instance IDs (pure).
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use trimtab_registry::view::ServiceView;
 
 use super::{alarm, since};
 
-/// The alarm of a group that has SUSPECT instances.
+/// Returns an alarm if `group` has suspect instances.
 pub(super) fn suspect(view: &ServiceView, group: &GroupStatus) -> Option<Alarm> {
     if group.suspect == 0 {
         return None;
@@ -22,12 +22,12 @@ pub(super) fn suspect(view: &ServiceView, group: &GroupStatus) -> Option<Alarm> 
         instance.group().as_str() == group.name && instance.status() == Status::Suspect
     });
     let cause = if suspect.any(|instance| instance.origin().is_some()) {
-        "their source cannot tell whether they run. It may have lost their node"
+        "their node may be unreachable"
     } else {
         "they stopped sending keepalives"
     };
     let message = format!(
-        "group {}: {} of {} instances are suspect: {cause}",
+        "group {}: {} of {} instances are suspect because {cause}",
         group.name, group.suspect, group.instances
     );
     Some(Alarm {
@@ -39,13 +39,14 @@ pub(super) fn suspect(view: &ServiceView, group: &GroupStatus) -> Option<Alarm> 
 pub(super) fn too_small(small: &TooFewReady) -> Alarm {
     Alarm {
         group: small.group.to_string(),
-        advice: format!("Start instances of {}", small.group),
+        advice: format!("Scale up {}", small.group),
         ..alarm(AlarmKind::TooFewInstances, small.to_string())
     }
 }
 
-/// An alarm if the only group with weight lost more than a quarter of its capacity. `loss` has the
-/// capacity before the loss, and the time since the loss.
+/// Returns an alarm if the group with 100% of traffic lost more than a quarter of its capacity.
+///
+/// `loss` holds the previous capacity and the time since it dropped.
 pub(super) fn lost_capacity(
     groups: &[GroupStatus],
     loss: Option<(u64, Duration)>,
@@ -58,17 +59,17 @@ pub(super) fn lost_capacity(
     let name = &group.name;
     let ready = group.ready_capacity;
 
-    // There are other alarms for a group without ready instances, or with SUSPECT ones.
+    // Other alarms cover groups with suspect instances or no ready ones.
     let is_small = ready > 0 && group.suspect == 0 && ready * 4 < before * 3;
     is_small.then(|| {
         let message = format!(
-            "{name} lost instances {} s ago: its capacity is {ready}, and was {before}",
+            "{name} lost instances {} s ago, reducing its capacity from {before} to {ready}",
             ago.as_secs()
         );
         Alarm {
             group: name.clone(),
             since: since(now, ago),
-            advice: format!("Start instances of {name}"),
+            advice: format!("Scale up {name}"),
             ..alarm(AlarmKind::TooFewInstances, message)
         }
     })
@@ -76,11 +77,10 @@ pub(super) fn lost_capacity(
 
 pub(super) fn contested_id(id: &InstanceId, registrations: usize) -> Alarm {
     let message = format!(
-        "instance id {id} was registered {registrations} times within a minute: several processes \
-         use it, or a process restarts repeatedly"
+        "instance ID {id} was registered {registrations} times in the last minute"
     );
     Alarm {
-        advice: "Give each process its own id".to_owned(),
+        advice: "Give each process a unique ID, or check for a crash loop".to_owned(),
         ..alarm(AlarmKind::InstanceConflict, message)
     }
 }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alarm_for_loss_of_more_than_a_quarter_of_the_only_group() {
+    fn alarm_fires_when_capacity_drops_by_over_a_quarter() {
         let group = |ready_capacity, suspect| GroupStatus {
             name: "v1".into(),
             intended_basis_points: WHOLE,
@@ -103,7 +103,7 @@ mod tests {
         let raised = alarm(group(300, 0)).expect("an alarm");
         assert_eq!(
             raised.to_string(),
-            "v1 lost instances 40 s ago: its capacity is 300, and was 1000. Start instances of v1"
+            "v1 lost instances 40 s ago, reducing its capacity from 1000 to 300. Scale up v1"
         );
         assert_eq!(raised.since.map(|since| since.seconds), Some(60));
         assert_eq!(alarm(group(800, 0)), None);

@@ -10,13 +10,14 @@ use crate::convert;
 use crate::instances::lease::mass_expiry_guard;
 use crate::monitor::Monitor;
 
-/// Maximum number of entries per replica. A network failure can affect many services and zones.
+/// Maximum number of protections reported per replica, since a network failure can affect many
+/// services and zones.
 const REPORTED_MAX: usize = 100;
 
-/// Maximum number of alarms with full text.
+/// Maximum number of protections that get their own alarm.
 const LISTED_MAX: usize = 10;
 
-/// Removals that this replica delays, largest first.
+/// Returns this replica's active protections, largest first.
 pub(crate) fn delayed_removals(monitor: &Monitor) -> Vec<MassExpiry> {
     let mass_expiries = monitor.instances.lessor.mass_expiries();
     mass_expiries
@@ -26,7 +27,7 @@ pub(crate) fn delayed_removals(monitor: &Monitor) -> Vec<MassExpiry> {
         .collect()
 }
 
-/// Removals that this replica delays in these services.
+/// Returns this replica's active protections for `services`.
 pub(crate) fn delayed_removals_in(monitor: &Monitor, services: &[ServiceName]) -> Vec<MassExpiry> {
     let mass_expiries = monitor.instances.lessor.mass_expiries();
     let requested = mass_expiries
@@ -35,7 +36,7 @@ pub(crate) fn delayed_removals_in(monitor: &Monitor, services: &[ServiceName]) -
     requested.take(REPORTED_MAX).map(message).collect()
 }
 
-/// Converts the state of mass-expiry protection.
+/// Converts a protection to its protobuf representation.
 fn message(mass_expiry: &mass_expiry_guard::MassExpiry) -> MassExpiry {
     MassExpiry {
         service: mass_expiry.service.to_string(),
@@ -50,7 +51,7 @@ fn message(mass_expiry: &mass_expiry_guard::MassExpiry) -> MassExpiry {
     }
 }
 
-/// The alarm in a response about the service.
+/// Builds the alarm shown in the affected service's status.
 pub(super) fn service_alarm(mass_expiry: &MassExpiry, now: Timestamp) -> Alarm {
     let age = mass_expiry.age.as_ref().and_then(duration::parse);
     Alarm {
@@ -60,7 +61,7 @@ pub(super) fn service_alarm(mass_expiry: &MassExpiry, now: Timestamp) -> Alarm {
     }
 }
 
-/// Alarms about delayed removals of all replicas.
+/// Returns alarms for the protections that are active on any replica.
 pub(super) fn cluster_alarms(replicas: &[ReplicaStatus], now: Timestamp) -> Vec<Alarm> {
     let mass_expiries = || replicas.iter().flat_map(|replica| &replica.mass_expiries);
     let listed = mass_expiries().take(LISTED_MAX).map(|mass_expiry| Alarm {
@@ -71,7 +72,7 @@ pub(super) fn cluster_alarms(replicas: &[ReplicaStatus], now: Timestamp) -> Vec<
 
     let more = mass_expiries().count() - alarms.len();
     if more > 0 {
-        let message = format!("removals are delayed for {more} more groups of instances");
+        let message = format!("mass-expiry alarms not shown: {more}");
         alarms.push(Alarm {
             action: command("trimtab cluster status --output json"),
             ..alarm(AlarmKind::MassExpiry, message)

@@ -1,4 +1,4 @@
-//! Alarms about replicas and instances of another cluster that are connected to this replica.
+//! Alarms for replicas and instances that connect from a different cluster.
 
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::replica::ReplicaId;
@@ -7,7 +7,7 @@ use super::replica_alarm;
 use crate::monitor::Monitor;
 use crate::raft::other_clusters::{OtherMember, OtherPeer, OtherRequest, is_in_use};
 
-/// The alarm for the strongest evidence of another cluster.
+/// Returns an alarm for the strongest evidence of a cluster ID mismatch, if any.
 pub(super) fn alarm(monitor: &Monitor) -> Option<Alarm> {
     let local_id = monitor.cluster.id;
     let others = &monitor.cluster.other_clusters;
@@ -26,8 +26,9 @@ pub(super) fn alarm(monitor: &Monitor) -> Option<Alarm> {
     (!is_in_use(&monitor.cluster.raft.registry())).then(|| request_alarm(local_id, &request))
 }
 
-/// A member of another cluster sends Raft messages to replica `local_id`. It has no action, because the
-/// operator must choose a cluster.
+/// Builds the alarm for Raft messages received from another cluster's member.
+///
+/// The alarm has no action, because only the operator can decide which cluster to keep.
 pub(crate) fn member_alarm(local_id: ReplicaId, member: &OtherMember) -> Alarm {
     let OtherMember {
         id,
@@ -41,29 +42,32 @@ pub(crate) fn member_alarm(local_id: ReplicaId, member: &OtherMember) -> Alarm {
     );
     Alarm {
         advice: format!(
-            "To stay in this cluster: `trimtab cluster remove {receiver} --endpoints {address}`. \
-             To return to the other one: stop replica {local_id}, move its data directory away, start \
-             it again, and run `trimtab cluster readmit {receiver} --endpoints {address}`"
+            "To keep it in this cluster, run `trimtab cluster remove {receiver} --endpoints \
+             {address}`. To rejoin the other, stop replica {local_id}, move its data directory \
+             aside, restart it and run `trimtab cluster readmit {receiver} --endpoints {address}`"
         ),
         ..replica_alarm(local_id, AlarmKind::ClusterIdMismatch, message)
     }
 }
 
-/// A configured peer of replica `local_id` belongs to another cluster.
+/// Builds the alarm for a configured peer that belongs to another cluster.
 pub(crate) fn peer_alarm(local_id: ReplicaId, local_cluster_id: u64, peer: &OtherPeer) -> Alarm {
     let OtherPeer {
         address,
         cluster_id,
     } = peer;
     let message = format!(
-        "replica {local_id} and its configured peer at {address} belong to different clusters, \
-         {local_cluster_id:016x} and {cluster_id:016x}, so they serve different routes. Each `snapshot \
-         restore` creates a cluster of its own"
+        "replica {local_id} and its peer at {address} belong to different clusters"
     );
     Alarm {
+        details: vec![
+            format!("Clusters {local_cluster_id:016x} and {cluster_id:016x} serve separate routes"),
+            "Each `snapshot restore` creates a new cluster".to_owned(),
+        ],
         advice: format!(
-            "Keep one cluster. Stop the replicas of the other, start them with empty data \
-             directories, and add them with `trimtab cluster add`. If {address} is no peer any more, take it out of the settings of replica {local_id}"
+            "Pick one cluster, restart the other's replicas with empty data directories and add \
+             them with `trimtab cluster add`. If {address} is no longer a peer, remove it from \
+             replica {local_id}'s configuration"
         ),
         ..replica_alarm(local_id, AlarmKind::ClusterIdMismatch, message)
     }
@@ -72,12 +76,14 @@ pub(crate) fn peer_alarm(local_id: ReplicaId, local_cluster_id: u64, peer: &Othe
 fn request_alarm(local_id: ReplicaId, request: &OtherRequest) -> Alarm {
     let OtherRequest { cluster_id, client } = request;
     let message = format!(
-        "an instance of another cluster, {cluster_id:016x}, sends requests to replica {local_id}: {client}"
+        "replica {local_id} is receiving requests from an instance of another cluster \
+         ({cluster_id:016x}): {client}"
     );
     Alarm {
         advice: format!(
-            "If that cluster still runs, replica {local_id} may belong there: stop it, move its data \
-             directory away, and start it with --join and the address of a running member"
+            "If that cluster is still running and replica {local_id} belongs in it, stop the \
+             replica, move its data directory aside and restart it with --join pointing to a \
+             running member"
         ),
         ..replica_alarm(local_id, AlarmKind::ClusterIdMismatch, message)
     }

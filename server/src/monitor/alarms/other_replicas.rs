@@ -1,4 +1,4 @@
-//! Asks all replicas for the alarms about services that only they know.
+//! Collects unreplicated alarm state from every replica.
 
 use trimtab_proto::internal::v1::{AlarmsRequest, AlarmsResponse};
 use trimtab_proto::v1::Severity;
@@ -9,7 +9,7 @@ use crate::monitor::alarms::{certificates, mass_expiry, sources};
 use crate::monitor::sources::statuses;
 use crate::raft::transport::query::QUERY_TIMEOUT;
 
-/// The answer of this replica.
+/// Returns this replica's mass expiries, stale sources and certificate alarm severity.
 pub(crate) fn local_alarms(
     monitor: &Monitor,
     services: &[ServiceName],
@@ -26,7 +26,7 @@ pub(crate) fn local_alarms(
     }
 }
 
-/// The answers of all replicas that answer, merged.
+/// Queries every replica and merges the responses, skipping replicas that don't respond.
 pub(crate) async fn collect(
     monitor: &Monitor,
     services: &[ServiceName],

@@ -1,4 +1,5 @@
-//! Alarms about what Kubernetes does beside the weights (pure).
+//! Kubernetes-specific alarms, such as for rolling updates and Services that bypass the weights
+//! (pure).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,15 +14,15 @@ use super::{alarm, command};
 use crate::callers::views::fallback::Coverage;
 use crate::monitor::stored_state::StoredState;
 
-/// Adds the alarms of a service of a source, and corrects the others.
+/// Adds the Kubernetes-specific alarms for a service and adapts its existing alarms to Pods.
 pub(super) fn adjust(
     alarms: &mut Vec<Alarm>,
     view: &ServiceView,
     load: &ServiceLoad,
     stored: &StoredState,
 ) {
-    // A gateway stays a caller of a service that was deleted. Without instances and calls, such a
-    // service is not reported as down, because no call fails.
+    // Gateways keep watching a service after it is deleted. With no instances and no traffic,
+    // nothing is failing, so don't report an outage.
     let is_deleted =
         view.instances.is_empty() && load.groups.values().all(|load| load.requests == 0);
     for existing in alarms.iter_mut() {
@@ -42,19 +43,20 @@ pub(super) fn adjust(
 fn without_pods(view: &ServiceView) -> Alarm {
     let service = &view.service;
     Alarm {
-        advice: "Start its Pods. If it was deleted".to_owned(),
+        advice: "Start its Pods or, if the service was deleted, remove it".to_owned(),
         action: command(format!("trimtab forget {service}")),
-        details: vec!["Each call would fail".to_owned()],
+        details: vec!["Any request to it would fail".to_owned()],
         ..alarm(
             AlarmKind::GroupDown,
-            format!("{service} has no Pods, and no caller reports a call"),
+            format!("{service} has no Pods and no reported traffic"),
         )
     }
 }
 
-/// Advises reverting the commit instead of a switch. A group that has never had weight takes the
-/// calls if no other group is ready. If Argo has started that group, it runs the newest commit, and
-/// a switch would make that release final without a verdict.
+/// Suggests reverting the commit, instead of switching, when traffic falls back to a dark group
+/// started by Argo Rollouts.
+///
+/// That group runs the latest commit, and a switch would promote it without canary analysis.
 fn advise_revert(existing: &mut Alarm, view: &ServiceView) {
     let coverage = Coverage::new(view);
     let fallbacks = coverage
@@ -70,14 +72,14 @@ fn advise_revert(existing: &mut Alarm, view: &ServiceView) {
     if let Some((group, origin)) = argo_pod {
         existing
             .details
-            .push(format!("No rollout has judged {group}"));
-        existing.advice = format!("Revert the last commit of {origin}");
+            .push(format!("{group} hasn't been through canary analysis"));
+        existing.advice = format!("Revert the latest commit for {origin}");
         existing.action = None;
     }
 }
 
-/// Advises `kubectl rollout undo`, because a rollback cannot return to Pods that Kubernetes has
-/// replaced.
+/// Suggests `kubectl rollout undo`, because a Trimtab rollback can't restore Pods that Kubernetes
+/// has replaced.
 fn advise_undo(existing: &mut Alarm, view: &ServiceView) {
     let group_instances = view
         .instances
@@ -88,7 +90,7 @@ fn advise_undo(existing: &mut Alarm, view: &ServiceView) {
         .and_then(|newest| newest.origin())
     {
         existing.advice = format!(
-            "Kubernetes has replaced the Pods of {}, which was not judged. If that is the cause",
+            "Kubernetes replaced the Pods in {} without canary analysis. If that caused the errors",
             existing.group
         );
         existing.action = command(format!(
@@ -103,12 +105,13 @@ fn bypass(view: &ServiceView) -> Option<Alarm> {
         let from = &instance.origin()?.from;
         let name = quoted(instance.metadata().get(BYPASS_KEY)?);
         Some(format!(
-            "the Service {name} in {from} selects Pods of several groups"
+            "Service {name} in {from} selects Pods from multiple groups"
         ))
     })?;
     Some(Alarm {
-        details: vec!["Its calls ignore the weights, and also reach a dark or rolled-back release".to_owned()],
-        advice: "Point it at the gateway, or select only one group. If that is intended, give it the annotation trimtab/allow-bypass=true".to_owned(),
+        details: vec!["Its traffic bypasses the weights and can reach dark or rolled-back releases".to_owned()],
+        advice: "Point it at the gateway or select a single group. If this is intentional, annotate \
+             it with trimtab/allow-bypass=true".to_owned(),
         ..alarm(AlarmKind::WeightsBypassed, message)
     })
 }
@@ -135,10 +138,11 @@ fn rolling_updates(view: &ServiceView) -> impl Iterator<Item = Alarm> {
         .filter(|(_, templates)| templates.len() > 1)
         .map(|((group, origin), _)| Alarm {
             group: group.to_string(),
-            advice: "To have a release judged, give it its own group".to_owned(),
+            advice: "To enable analysis, deploy each release as its own group".to_owned(),
             ..alarm(
                 AlarmKind::RollingUpdate,
-                format!("not judged: Kubernetes replaces the Pods of group {group} ({origin})"),
+                format!("Kubernetes is replacing the Pods in group {group} ({origin}) without canary \
+                     analysis"),
             )
         })
 }

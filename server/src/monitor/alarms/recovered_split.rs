@@ -1,4 +1,4 @@
-//! The alarm about a canary whose rollout may have been lost with the data of the registry (pure).
+//! The alarm for a canary that may have been left without its rollout after data loss (pure).
 
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::notice::Verb;
@@ -12,15 +12,14 @@ pub(super) fn split_alarm(view: &ServiceView) -> Option<Alarm> {
     let newest = view.release_order.last()?;
 
     let message = format!(
-        "the route was recovered after a loss of data, and is split: {newest} has {}% of the \
-         calls, and no rollout judges it",
+        "the route recovered after data loss sends {}% of traffic to {newest} without a rollout",
         percent(view.route.weights.get(newest))
     );
     Some(Alarm {
         group: newest.to_string(),
         advice: format!(
-            "Judge it with `trimtab rollout start {service} {newest}`, or confirm the weights with \
-             `trimtab shift`. To take it back"
+            "Analyze it with `trimtab rollout start {service} {newest}`, confirm the weights \
+             with `trimtab shift`, or roll it back"
         ),
         action: action(Verb::Rollback, service, newest.as_str()),
         ..alarm(AlarmKind::RouteUnconfirmed, message)

@@ -12,14 +12,14 @@ use crate::monitor::Monitor;
 use crate::net::admission::pressure_level::MemoryPressure;
 use crate::raft::status::ConsensusStatus;
 
-/// Part of the size quota, in percent, from which there is an alarm.
+/// Percentage of the size quota at which an alarm fires.
 const QUOTA_ALARM_PERCENT: u64 = 80;
 
-/// A round of Raft that takes this long raises an alarm.
+/// How long the Raft loop may be blocked before an alarm fires.
 const BLOCKED_THRESHOLD: Duration = Duration::from_secs(2);
 
-/// The alarms that do not follow from the `ReplicaStatus`. Other replicas receive these alarms
-/// together with that status.
+/// Returns the alarms that can't be derived from `ReplicaStatus`. They are sent to peers alongside
+/// it.
 pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     alarms.extend(diverged(&monitor.cluster.raft.status().borrow()));
@@ -34,7 +34,7 @@ pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
     alarms
 }
 
-/// The alarms that concern all services, for responses about services.
+/// Returns the registry-wide alarms to include in service status responses.
 pub(in crate::monitor) fn for_services(monitor: &Monitor, possibly_stale: bool) -> Vec<Alarm> {
     let consensus = monitor.cluster.raft.status().borrow().clone();
     let alarms = [
@@ -55,10 +55,10 @@ pub(in crate::monitor) fn for_services(monitor: &Monitor, possibly_stale: bool) 
 
 fn stale(id: ReplicaId) -> Alarm {
     let message = format!(
-        "replica {id} has no leader: no changes are possible, and this may be old. Calls continue"
+        "replica {id} has no leader, so writes are unavailable and this status may be stale"
     );
     Alarm {
-        advice: "To see which replicas are down".to_owned(),
+        advice: "Traffic is still flowing. To see which replicas are down".to_owned(),
         action: command("trimtab cluster status"),
         ..replica_alarm(id, AlarmKind::NoLeader, message)
     }
@@ -69,11 +69,10 @@ fn diverged(consensus: &ConsensusStatus) -> Option<Alarm> {
     let other = consensus.contradicted_by?;
 
     let message = format!(
-        "replicas {id} and {other} have different committed entries, so they may serve different \
-         routes"
+        "replicas {id} and {other} have different committed entries and may serve different routes"
     );
-    let advice = "Delete no data directory: one of them may have the only copy of some changes. \
-                  The replica that differs from the majority stops, and its log has the next steps";
+    let advice = "Don't delete any data directory, since it may hold the only copy of some changes. The \
+         replica that disagrees with the majority will stop and log the recovery steps";
     Some(Alarm {
         advice: advice.to_owned(),
         ..alarm(AlarmKind::LogsDiverged, message)
@@ -100,23 +99,23 @@ fn disk_slow(monitor: &Monitor) -> Option<Alarm> {
     let id = monitor.cluster.id;
     let handle = &monitor.cluster.raft;
     let blocked = handle.since_last_round();
-    // The Raft thread also makes no rounds after an error, and while the whole process is paused.
-    // In those cases the alarm must not blame the disk for the wait.
+    // The Raft loop also stalls after a fatal error or a process pause, and neither should be
+    // blamed on the disk.
     let has_other_cause =
         || handle.status().borrow().fatal.is_some() || monitor.instances.lessor.was_paused();
 
     let mut message = if blocked >= BLOCKED_THRESHOLD && !has_other_cause() {
-        format!("replica {id} has waited for its disk for {blocked:.0?}")
+        format!("replica {id} has been blocked on disk I/O for {blocked:.0?}")
     } else {
         let took = handle.sync_times().slowness(Instant::now())?;
-        format!("the disk of replica {id} is slow: syncs took up to {took:.1?} in the last minute")
+        format!("replica {id} has a slow disk: fsync took up to {took:.1?} in the last minute")
     };
     if !handle.can_serve() {
-        message += ". It sends its clients to the other replicas";
+        message += "; clients are being redirected to other replicas";
     }
 
     Some(Alarm {
-        advice: "Look at the volume with its data directory".to_owned(),
+        advice: "Check the volume that holds its data directory".to_owned(),
         ..replica_alarm(id, AlarmKind::ReplicaDisk, message)
     })
 }
@@ -125,9 +124,9 @@ fn webhook_failing(monitor: &Monitor) -> Option<Alarm> {
     let id = monitor.cluster.id;
     let error = monitor.webhook.as_ref()?.failure()?;
 
-    let message = format!("replica {id} cannot deliver events to the webhook: {error}");
+    let message = format!("replica {id} failed to deliver webhook events: {error}");
     Some(Alarm {
-        advice: "Repair the receiver or the settings, and send a test event".to_owned(),
+        advice: "Fix the receiver or the webhook settings, then send a test event".to_owned(),
         action: command("trimtab cluster test-webhook"),
         ..replica_alarm(id, AlarmKind::WebhookFailing, message)
     })
@@ -141,11 +140,11 @@ fn failing_tasks(monitor: &Monitor) -> impl Iterator<Item = Alarm> {
         .into_iter()
         .map(move |(task, panic)| {
             let message = format!(
-                "the task {task} of replica {id} has panicked, and was restarted: {}",
+                "task {task} on replica {id} panicked and was restarted: {}",
                 quoted(&panic)
             );
             Alarm {
-                advice: "Please report this, with the log of that replica".to_owned(),
+                advice: "Please report this bug and include the replica's logs".to_owned(),
                 ..replica_alarm(id, AlarmKind::TaskFailing, message)
             }
         })
@@ -154,22 +153,22 @@ fn failing_tasks(monitor: &Monitor) -> impl Iterator<Item = Alarm> {
 fn overloaded(monitor: &Monitor) -> Option<Alarm> {
     let id = monitor.cluster.id;
     (*monitor.net.admission.pressure.borrow() >= MemoryPressure::High).then(|| {
-        let message = format!("replica {id} is near its memory limit, and refuses new callers");
+        let message = format!("replica {id} is near its memory limit and is rejecting new callers");
         Alarm {
-            advice: "Give it more memory, or add replicas. To see its clients".to_owned(),
+            advice: "Increase its memory or add replicas. To list its clients".to_owned(),
             action: command("trimtab auth clients"),
             ..replica_alarm(id, AlarmKind::Overloaded, message)
         }
     })
 }
 
-/// An alarm if a snapshot of this size is near the quota.
+/// Returns an alarm if the snapshot size is approaching the quota.
 pub(super) fn near_quota(snapshot_bytes: u64) -> Option<Alarm> {
     let percent = snapshot_bytes * 100 / QUOTA_BYTES;
     (percent >= QUOTA_ALARM_PERCENT).then(|| {
         let message = format!(
-            "the registry uses {percent}% of its quota of {} MiB; from 100% on it refuses new \
-             services and groups",
+            "the registry is at {percent}% of its {} MiB quota; new services and groups are \
+             rejected at 100%",
             QUOTA_BYTES >> 20
         );
         Alarm {
@@ -185,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn size_alarm_comes_at_80_percent() {
+    fn size_alarm_fires_at_80_percent() {
         assert_eq!(near_quota(QUOTA_BYTES / 100 * 79), None);
         let raised = near_quota(QUOTA_BYTES / 100 * 81).expect("an alarm");
         assert_eq!(raised.action, command("trimtab forget --unused-for 30d"));

@@ -1,6 +1,6 @@
-//! Alarms about calls: releases that fail, are slow, or do not get their share (pure).
+//! Alarms for high error rates, high latency and traffic that doesn't match the weights (pure).
 //!
-//! `trimtab_load::findings` decides what is wrong. This module adds the advice.
+//! `trimtab_load::findings` detects error and latency problems, and this module adds the advice.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use trimtab_registry::view::ServiceView;
 
 use super::{action, alarm};
 
-/// Smaller deviations of a share raise no alarm.
+/// Extra margin, as a fraction of all traffic, before a group counts as receiving too much.
 const SHARE_TOLERANCE: f64 = 0.01;
 
-/// The alarm for a finding. `rollback_advice` removes the advice to roll back where the
-/// registry knows better.
+/// Converts a finding to an alarm. `rollback_advice` may later replace a suggested rollback that
+/// wouldn't help.
 pub(crate) fn from_finding(service: &ServiceName, finding: Finding) -> Alarm {
     let group = finding.subject.group().or(finding.only_release.as_ref());
     let mut raised = Alarm {
@@ -30,7 +30,7 @@ pub(crate) fn from_finding(service: &ServiceName, finding: Finding) -> Alarm {
     };
 
     if let Subject::Instance(_, id, _) = &finding.subject {
-        raised.advice = "The other instances do better, so drain it".to_owned();
+        raised.advice = "The other instances are healthier, so drain this one".to_owned();
         raised.action = action(Verb::Drain, service, id.as_str());
     } else if let Some(suspect) = &finding.suspect {
         raised.advice = format!("If {suspect} is the cause");
@@ -39,7 +39,8 @@ pub(crate) fn from_finding(service: &ServiceName, finding: Finding) -> Alarm {
     raised
 }
 
-/// The finding that an alarm of this age stands for. `None` if the alarm is not about calls.
+/// Converts an alarm back to the form that `findings` tracks. Returns `None` unless it is an error
+/// rate or latency alarm.
 pub(in crate::monitor) fn to_firing(alarm: &Alarm, age: Duration) -> Option<FiringAlarm> {
     let kinds = [
         Kind::ServiceHighErrorRate,
@@ -65,8 +66,9 @@ fn alarm_kind(kind: Kind) -> AlarmKind {
     }
 }
 
-/// Alarms about releases whose share of the calls differs much from their weight. Valid only
-/// when all counted calls are later than the last change of the route.
+/// Returns alarms for groups whose observed share of traffic is far from their weight.
+///
+/// `load` must not include requests from before the latest route change.
 pub(super) fn shares(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
     let total = load
         .groups
@@ -89,13 +91,13 @@ pub(super) fn shares(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
         }
 
         let message = format!(
-            "{group} gets {} of the calls, and its share is {}: callers do not reach its \
-                 instances, or use an older route",
+            "{group} is receiving {} of traffic but has a weight of {}",
             percent(seen),
             percent(intended)
         );
         Some(Alarm {
             group: group.to_string(),
+            advice: "Check for unreachable instances or callers with an outdated route".to_owned(),
             ..alarm(AlarmKind::TrafficSplitMismatch, message)
         })
     });

@@ -1,4 +1,4 @@
-//! Removes the advice to roll back where the registry knows better (pure).
+//! Replaces rollback advice that would be useless or harmful (pure).
 
 use trimtab_proto::v1::{ActionKind, Alarm, AlarmKind, CanaryAnalysis, SignalVerdict};
 use trimtab_registry::name::ServiceName;
@@ -7,8 +7,11 @@ use trimtab_registry::notice::Verb;
 use super::action;
 use crate::monitor::stored_state::StoredState;
 
-/// Corrects the advice to roll back a failing group, if that group is not a new release, if its
-/// rollout was told to accept the change, or if the old release could not carry the calls.
+/// Replaces or removes an alarm's suggested rollback if:
+///
+/// - the failing group isn't a new release,
+/// - its rollout was configured to tolerate the regression, or
+/// - the previous release lacks the capacity to take the traffic.
 pub(super) fn adjust(alarm: &mut Alarm, service: &ServiceName, stored: &StoredState) {
     let Some(rollback) = alarm
         .action
@@ -25,7 +28,7 @@ pub(super) fn adjust(alarm: &mut Alarm, service: &ServiceName, stored: &StoredSt
             let canary = &target.canary;
             let role = format!("{group} is the control in the rollout of {canary}");
             if target.analysis.as_ref().is_some_and(is_only_control_worse) {
-                alarm.advice = format!("{role}. To give {canary} all calls now");
+                alarm.advice = format!("{role}. To send all traffic to {canary} now");
                 alarm.action = action(Verb::PromoteAll, service, canary);
             } else {
                 alarm.advice = format!("{role}. To compare the two");
@@ -34,7 +37,8 @@ pub(super) fn adjust(alarm: &mut Alarm, service: &ServiceName, stored: &StoredSt
         }
         None if may_be_intended(alarm.kind(), group, stored) => {
             alarm.advice = format!(
-                "The rollout of {group} has --ignore or --threshold for this. To see its verdict"
+                "The rollout of {group} overrides this signal with --ignore or --threshold. To \
+                 see its verdict"
             );
             alarm.action = action(Verb::RolloutStatus, service, "");
         }
@@ -46,8 +50,8 @@ pub(super) fn adjust(alarm: &mut Alarm, service: &ServiceName, stored: &StoredSt
             Some((_, None)) => alarm.action = Some(rollback),
             Some((_, Some(small))) => {
                 alarm.advice = format!(
-                    "A rollback would overload {0}, which has {1} ready instances. Start more \
-                     instances of {0} first",
+                    "Scale up {0} before rolling back, or it will be overloaded (ready \
+                     instances: {1})",
                     small.group, small.ready
                 );
             }
@@ -57,7 +61,8 @@ pub(super) fn adjust(alarm: &mut Alarm, service: &ServiceName, stored: &StoredSt
     }
 }
 
-/// Whether the group is the canary of a live rollout whose plan changes a signal of this alarm.
+/// Returns `true` if `group` is the canary in a live rollout that overrides the signal behind this
+/// alarm.
 fn may_be_intended(kind: AlarmKind, group: &str, stored: &StoredState) -> bool {
     let signals: &[&str] = match kind {
         AlarmKind::ReleaseHighErrorRate => &["error-rate", "success-rate"],
@@ -82,7 +87,7 @@ fn may_be_intended(kind: AlarmKind, group: &str, stored: &StoredState) -> bool {
 }
 
 fn is_only_control_worse(verdict: &CanaryAnalysis) -> bool {
-    // The signal `service` is about both releases together.
+    // The `service` signal covers both releases, so it doesn't implicate the canary.
     let mut canary_signals = verdict
         .signals
         .iter()

@@ -13,10 +13,11 @@ use trimtab_rollout::stored_checkpoint;
 use super::{action, alarm, command};
 use crate::convert;
 
-/// The time in which a job begins a check and reports its result, besides the check itself.
+/// Time allowed on top of the check timeout for a deploy job to start the check and report its
+/// result.
 const CHECK_GRACE: Duration = Duration::from_secs(5);
 
-/// The alarms of a live rollout that concern one of its services.
+/// Returns a live rollout's alarms for one of its services.
 pub(in crate::monitor) fn alarms(
     rollout: &Rollout,
     service: &Service,
@@ -33,10 +34,10 @@ pub(in crate::monitor) fn alarms(
         let share = percent(rollout.share());
         let message = format!("the {} of {group} is held at {share}%", rollout.noun());
         alarms.push(Alarm {
-            details: vec![format!("The reason: {}", rollout.finding.message)],
+            details: vec![format!("Reason: {}", rollout.finding.message)],
             group: group.to_string(),
             since: Some(convert::timestamp(rollout.changed_at)),
-            advice: "To see its signals, and then promote or abort it".to_owned(),
+            advice: "Review its signals, then promote or abort it".to_owned(),
             action: action(Verb::RolloutStatus, name, ""),
             ..alarm(AlarmKind::RolloutHeld, message)
         });
@@ -47,12 +48,12 @@ pub(in crate::monitor) fn alarms(
     let due = rollout.changed_at.saturating_add(timeout);
     if rollout.state == State::Paused && rollout.finding.cause == Cause::Check && now > due {
         let message = format!(
-            "the rollout of {group} has waited for the check of its deploy job for more than {limit} s"
+            "the rollout of {group} has been waiting over {limit} s for its deploy job's check"
         );
         alarms.push(Alarm {
             group: group.to_string(),
             since: Some(convert::timestamp(due)),
-            advice: "If that job has ended, run the check in a new one".to_owned(),
+            advice: "If the job has exited, rerun the check".to_owned(),
             action: command(format!(
                 "trimtab rollout wait {name} {group} --check COMMAND"
             )),
@@ -60,7 +61,7 @@ pub(in crate::monitor) fn alarms(
         });
     }
 
-    // As after a rollout, it's normal for an idle release to scale down.
+    // Once the canary has all the traffic, it's normal for the idle control to scale down.
     if rollout.has_all_traffic() {
         return alarms;
     }
@@ -68,10 +69,11 @@ pub(in crate::monitor) fn alarms(
     if service.check_control_running(canary).is_err() {
         let control = canary.control_names();
         let message = format!(
-            "the rollout of {group} makes no step, because {control} has no ready instance"
+            "the rollout of {group} cannot advance because {control} has no ready instances"
         );
         alarms.push(Alarm {
-            advice: format!("Start instances of {control}. If {group} is the repair, give it all calls without a verdict"),
+            advice: format!("Start instances of {control}. If {group} is the fix, skip analysis and send it \
+                 all traffic"),
             action: action(Verb::PromoteAll, name, group.as_str()),
             ..alarm(AlarmKind::TooFewInstances, message)
         });
@@ -80,11 +82,11 @@ pub(in crate::monitor) fn alarms(
         let consequence = if rollout.is_bake() {
             format!("the bake of {group} may be unable to roll back")
         } else {
-            format!("the rollout of {group} makes no step beyond {limit}%")
+            format!("the rollout of {group} cannot advance beyond {limit}%")
         };
         alarms.push(Alarm {
             advice: format!(
-                "Start instances of {}. Until then {consequence}",
+                "Scale up {}. Until then, {consequence}",
                 canary.control_names()
             ),
             ..alarm(AlarmKind::TooFewInstances, finding.message)
@@ -93,7 +95,7 @@ pub(in crate::monitor) fn alarms(
     alarms
 }
 
-/// The alarm about calls that go around the weights, while the leader scrapes.
+/// Returns an alarm if the metrics scraped during analysis show traffic bypassing the weights.
 pub(in crate::monitor) fn bypass(rollout: &Rollout, service: &Service) -> Option<Alarm> {
     if !rollout.is_under_analysis() {
         return None;
@@ -106,15 +108,17 @@ pub(in crate::monitor) fn bypass(rollout: &Rollout, service: &Service) -> Option
     let stored = stored_checkpoint(rollout).services.into_iter().nth(index)?;
     (!stored.bypass.is_empty()).then(|| Alarm {
         group: stored.bypassed_group,
-        advice: "Some callers ignore the weights, so a rollback does not reach them. If that is \
-            intended, start rollouts with --allow-bypass"
+        advice: "A rollback won't affect callers that bypass the weights. If this is intentional, \
+             start rollouts with --allow-bypass"
             .to_owned(),
         ..alarm(AlarmKind::WeightsBypassed, stored.bypass)
     })
 }
 
-/// Whether a live rollout says the same by its own rule. `release_high_error_rate` and `release_high_latency` stay,
-/// because a rollout may be unable to act, and it waits some minutes for a slow canary.
+/// Returns `true` if a live rollout's own analysis makes `alarm` redundant.
+///
+/// `release_high_error_rate` and `release_high_latency` are kept, because a rollout may be unable
+/// to act and takes several minutes to fail a slow canary.
 pub(super) fn is_replaced_by_rollout(alarm: &Alarm) -> bool {
     alarm.kind() == AlarmKind::TrafficSplitMismatch
 }

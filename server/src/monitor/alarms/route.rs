@@ -1,4 +1,4 @@
-//! Alarms about a route: it names a group without a ready instance, or it is outdated (pure).
+//! Alarms for routes that are outdated or target a group with no ready instances (pure).
 
 use trimtab_proto::eureka;
 use trimtab_proto::v1::{Action, Alarm, AlarmKind};
@@ -12,24 +12,25 @@ use trimtab_registry::view::ServiceView;
 use super::{action, alarm, command};
 use crate::callers::views::fallback::{Coverage, CoveredGroup};
 
-/// The alarm about a restored route, after instances have `reported` a newer one.
+/// Builds the alarm for a restored route that is older than the one `reported` by instances.
 pub(super) fn outdated(view: &ServiceView, reported: &Route) -> Alarm {
     let message = format!(
-        "the route {} is from a snapshot, and instances report the newer route {}",
+        "route {} was restored from a snapshot, but instances report the newer route {}",
         shares(&view.route.weights),
         shares(&reported.weights),
     );
     Alarm {
-        advice: "To take the newer one".to_owned(),
+        advice: "To adopt the newer route".to_owned(),
         action: reroute(view),
         ..alarm(AlarmKind::RouteOutdated, message)
     }
 }
 
-/// Says where the calls of groups without a ready instance go, and how to end that.
+/// Returns alarms for weighted groups with no ready instances, explaining where their traffic goes
+/// and how to recover.
 ///
-/// `has_successes` says whether callers still report successful calls. An instance that is not
-/// ready can answer, for example on a connection that was open before.
+/// `has_successes` is whether callers still report successful requests, which can happen over
+/// existing connections to instances that aren't ready.
 pub(super) fn alarms(view: &ServiceView, has_successes: bool) -> Vec<Alarm> {
     let coverage = Coverage::new(view);
     let Some(gap) = RouteGap::find(view, &coverage, has_successes) else {
@@ -38,20 +39,21 @@ pub(super) fn alarms(view: &ServiceView, has_successes: bool) -> Vec<Alarm> {
     gap.alarms()
 }
 
-/// The groups of a route that cannot take their calls, and the groups that get the calls now.
+/// The groups in a route that can't serve their traffic, and the groups receiving it instead.
 struct RouteGap<'a> {
     view: &'a ServiceView,
     coverage: &'a Coverage<'a>,
-    /// The groups that have weight in the route, but no ready instance. There is at least one.
+    /// Weighted groups with no ready instances. Never empty.
     missing: Vec<&'a CoveredGroup<'a>>,
-    /// The groups that get calls. A missing group is among them if its suspect instances get calls.
+    /// Groups that are receiving traffic. This includes a missing group if its suspect instances
+    /// are in use.
     serving: Vec<&'a CoveredGroup<'a>>,
-    /// Whether callers still report successful calls.
+    /// Whether callers still report successful requests.
     has_successes: bool,
 }
 
 impl<'a> RouteGap<'a> {
-    /// Returns `None` if each group of the route has a ready instance.
+    /// Returns `None` if every weighted group has a ready instance.
     fn find(
         view: &'a ServiceView,
         coverage: &'a Coverage<'a>,
@@ -76,8 +78,10 @@ impl<'a> RouteGap<'a> {
         })
     }
 
-    /// Chooses the alarms. A drain and a fallback route come first, because each has its own cure
-    /// wherever the calls go. Otherwise the level of the carrying groups decides.
+    /// Selects the alarms for the current fallback level.
+    ///
+    /// Drains and fallback routes take precedence, because each has a specific fix regardless of
+    /// where traffic is going.
     fn alarms(&self) -> Vec<Alarm> {
         if let Some(instance) = first_drained(self.view, &self.missing) {
             return vec![self.drained_alarm(instance)];
@@ -95,35 +99,35 @@ impl<'a> RouteGap<'a> {
         }
     }
 
-    /// The alarm if `instance`, which belongs to a missing group, was drained.
+    /// Builds the alarm for a missing group that contains the drained `instance`.
     fn drained_alarm(&self, instance: &Instance) -> Alarm {
         let missing = names(&self.missing);
         let effect = if self.serving.is_empty() {
             self.outage_text()
         } else {
-            format!("its calls go to {}", names(&self.serving))
+            format!("its traffic is going to {}", names(&self.serving))
         };
         let cause = drain_cause(instance);
 
-        let message = format!("no instance of {missing} is ready, and {effect}: {cause}");
+        let message = format!("no ready instances in {missing}, so {effect}: {cause}");
         let undrain = action(Verb::Undrain, &self.view.service, instance.id().as_str());
-        self.build_alarm(message, "To end this", undrain)
+        self.build_alarm(message, "To restore it", undrain)
     }
 
-    /// The alarm if callers follow a route that instances have reported.
+    /// Builds the alarm for callers falling back to a route reported by instances.
     fn fallback_route_alarm(&self) -> Alarm {
         let moved = self.moved_text();
-        let message = format!("{moved}, by the newest route that instances reported");
-        self.build_alarm(message, "To make it the route", reroute(self.view))
+        let message = format!("{moved}, following the latest route reported by instances");
+        self.build_alarm(message, "To adopt that route", reroute(self.view))
     }
 
-    /// The alarm if the calls go to another region.
+    /// Builds the alarm for a failover to another region.
     fn other_region_alarm(&self) -> Alarm {
-        let message = format!("{}, in another region", self.moved_text());
+        let message = format!("{} in another region", self.moved_text());
         self.build_alarm(message, &self.start_advice(), None)
     }
 
-    /// The alarm if no group gets the calls.
+    /// Builds the alarm for traffic that has nowhere to go.
     fn no_destination_alarm(&self) -> Alarm {
         let missing = names(&self.missing);
         let outage = self.outage_text();
@@ -134,34 +138,33 @@ impl<'a> RouteGap<'a> {
             return self.build_alarm(format!("{outage}: {cause}"), &start, None);
         };
 
-        // A ready group could take the calls, so only the policy keeps them from that group.
+        // Another group is ready, so the fallback policy must be what keeps traffic away from it.
         let message = format!(
-            "{outage}: no instance of {missing} is ready, and the policy forbids a fallback to \
-             the other groups"
+            "{outage}: no ready instances in {missing}, and the policy forbids fallback"
         );
-        self.build_alarm(message, &format!("{start}, or"), Some(switch))
+        self.build_alarm(message, &format!("{start}, or switch groups"), Some(switch))
     }
 
-    /// The alarm if all calls go to suspect instances.
+    /// Builds the alarm for traffic that can only go to suspect instances.
     fn only_suspect_alarm(&self) -> Alarm {
         let service = &self.view.service;
         let serving = names(&self.serving);
         let message = format!(
-            "calls to {service} may fail: no instance of {serving} is ready, and they go to \
-             suspect ones"
+            "requests to {service} may fail: only suspect instances are available in {serving}"
         );
 
         let switch = switch(self.view, self.coverage);
-        let mut advice = format!("Look at the instances of {serving} and at their network");
+        let mut advice = format!("Check the instances in {serving} and their network");
         if switch.is_some() {
             advice.push_str(". If they are gone");
         }
         self.build_alarm(message, &advice, switch)
     }
 
-    /// One alarm for each missing group whose calls go to the other groups of the route.
+    /// Builds an alarm for each missing group whose traffic has moved to other weighted groups.
     fn replaced_group_alarms(&self) -> Vec<Alarm> {
-        // A switch sends all calls to one group, so it would end a split between several groups.
+        // Don't suggest a switch while several groups are serving, because it would discard their
+        // split.
         let switch = if self.serving.len() == 1 {
             switch(self.view, self.coverage)
         } else {
@@ -176,31 +179,31 @@ impl<'a> RouteGap<'a> {
             .collect()
     }
 
-    /// The alarm if the calls go to ready groups of this region that have no weight in the route.
+    /// Builds the alarm for traffic falling back to local groups that have no weight.
     fn fallback_group_alarm(&self) -> Alarm {
-        // The carrying groups are ready. If no switch to them is offered, they are retiring.
+        // The serving groups are ready, so a switch is only ruled out if they are retiring.
         let Some(switch) = switch(self.view, self.coverage) else {
             let message = format!("{}, which is being torn down", self.moved_text());
             return self.build_alarm(message, &self.start_advice(), None);
         };
 
-        // A missing group has no ready instance, so all its capacity is that of suspect ones.
+        // Missing groups have no ready instances, so any capacity comes from suspect ones.
         let has_suspect = self.missing.iter().any(|group| group.capacity > 0);
         if !has_suspect {
-            return self.build_alarm(self.moved_text(), "To make that the route", Some(switch));
+            return self.build_alarm(self.moved_text(), "To make this permanent", Some(switch));
         }
 
         let service = &self.view.service;
         let missing = names(&self.missing);
         let serving = names(&self.serving);
         let message = format!(
-            "no instance of {missing} is ready: xDS and DNS clients of {service} call {serving}"
+            "no ready instances in {missing}: xDS and DNS clients of {service} are using {serving}"
         );
-        let advice = format!("Suspect instances of {missing} may come back. If they are gone");
+        let advice = format!("The suspect instances in {missing} may recover. If they are gone");
         self.build_alarm(message, &advice, Some(switch))
     }
 
-    /// Creates an alarm about all missing groups. Its field `group` is set if there is only one.
+    /// Builds an alarm covering all missing groups. `group` is only set if exactly one is missing.
     fn build_alarm(&self, message: String, advice: &str, action: Option<Action>) -> Alarm {
         let kind = if self.coverage.level == Level::Remote {
             AlarmKind::FailedOver
@@ -222,7 +225,7 @@ impl<'a> RouteGap<'a> {
         }
     }
 
-    /// Whether a group that gets calls has a ready instance.
+    /// Returns `true` if any group receiving traffic has a ready instance.
     fn is_served(&self) -> bool {
         self.serving.iter().any(is_ready)
     }
@@ -230,9 +233,9 @@ impl<'a> RouteGap<'a> {
     fn outage_text(&self) -> String {
         let service = &self.view.service;
         if self.has_successes {
-            format!("new calls to {service} may fail")
+            format!("new requests to {service} may fail")
         } else {
-            format!("all calls to {service} fail")
+            format!("all requests to {service} are failing")
         }
     }
 
@@ -240,7 +243,7 @@ impl<'a> RouteGap<'a> {
         let service = &self.view.service;
         let missing = names(&self.missing);
         let serving = names(&self.serving);
-        format!("no instance of {missing} is ready: all calls to {service} go to {serving}")
+        format!("no ready instances in {missing}: all {service} traffic is going to {serving}")
     }
 
     fn start_advice(&self) -> String {
@@ -251,13 +254,13 @@ impl<'a> RouteGap<'a> {
 fn drain_cause(instance: &Instance) -> String {
     let drained = instance.id();
     if instance.metadata().get(eureka::ID_KEY).is_some() {
-        format!("{drained} was drained by its status in Eureka's API, or by an operator")
+        format!("{drained} was drained by an operator or through its Eureka status")
     } else {
         format!("an operator drained {drained}")
     }
 }
 
-/// Says why no group takes the calls of the groups that are named in `lost`.
+/// Explains why no group can take over from the `lost` groups.
 fn outage_cause(coverage: &Coverage<'_>, lost: &str) -> String {
     let unused: Vec<_> = coverage
         .groups
@@ -266,14 +269,14 @@ fn outage_cause(coverage: &Coverage<'_>, lost: &str) -> String {
         .filter(|group| !group.name.is_remote())
         .collect();
     match names(&unused).as_str() {
-        "" => "no instance is ready".to_owned(),
+        "" => "no ready instances".to_owned(),
         unused => {
-            format!("no instance of {lost} is ready, and {unused} was rolled back or torn down")
+            format!("no ready instances in {lost}, and {unused} was rolled back or torn down")
         }
     }
 }
 
-/// Names the groups without a ready instance whose rules have no fallback.
+/// Returns alarms for rules that have no fallback and target a group with no ready instances.
 pub(super) fn failing_rules(view: &ServiceView) -> Vec<Alarm> {
     let rules = &view.effective_route().rules;
     let failing = view.groups.iter().filter_map(|(group, _)| {
@@ -288,7 +291,7 @@ pub(super) fn failing_rules(view: &ServiceView) -> Vec<Alarm> {
             return None;
         }
 
-        let message = format!("no instance of {group} is ready: calls of the rule `{rule}` fail");
+        let message = format!("no ready instances in {group}: requests matching rule `{rule}` are failing");
         Some(Alarm {
             group: group.to_string(),
             advice: format!("Start instances of {group}, or remove its rules"),
@@ -299,20 +302,20 @@ pub(super) fn failing_rules(view: &ServiceView) -> Vec<Alarm> {
     failing.collect()
 }
 
-/// The alarm of a service that has callers, and no route yet.
+/// Builds the alarm for a service that has callers but no route yet.
 pub(in crate::monitor) fn never_ready(service: &str) -> Alarm {
-    let message = format!("all calls to {service} fail: none of its instances was ready yet");
+    let message = format!("all requests to {service} are failing: no instance has become ready yet");
     Alarm {
-        advice: "Look at the logs of its instances".to_owned(),
+        advice: "Check the instances' logs".to_owned(),
         ..alarm(AlarmKind::ServiceDown, message)
     }
 }
 
-/// The alarm of a group whose calls go to `used`, the other groups of the route.
+/// Builds the alarm for a group whose traffic has moved to the weighted groups named in `used`.
 fn replaced_group(group: &CoveredGroup<'_>, used: &str, switch: Option<Action>) -> Alarm {
     let name = group.name;
-    let message = format!("no instance of {name} is ready: its calls go to {used}");
-    let or = if switch.is_some() { ", or" } else { "" };
+    let message = format!("no ready instances in {name}: its traffic is going to {used}");
+    let or = if switch.is_some() { ", or switch groups" } else { "" };
     Alarm {
         group: name.to_string(),
         advice: format!("Start instances of {name}{or}"),
@@ -321,7 +324,7 @@ fn replaced_group(group: &CoveredGroup<'_>, used: &str, switch: Option<Action>) 
     }
 }
 
-/// The action that sends all calls to a ready group. `None` if no group may get them.
+/// Returns an action that sends all traffic to a ready group, or `None` if no group is eligible.
 fn switch(view: &ServiceView, coverage: &Coverage<'_>) -> Option<Action> {
     let mut candidates = coverage.groups.iter().filter(is_ready).filter(|group| {
         !matches!(
@@ -334,8 +337,8 @@ fn switch(view: &ServiceView, coverage: &Coverage<'_>) -> Option<Action> {
     });
     match (candidates.next()?, candidates.next()) {
         (only, None) => action(Verb::Switch, &view.service, only.name.as_str()),
-        // Several groups could take the calls. `trimtab reroute` lists them, so that the operator
-        // can choose.
+        // With several candidates, suggest `trimtab reroute`, which lists them for the operator to
+        // choose from.
         (_, Some(_)) => reroute(view),
     }
 }
@@ -348,7 +351,7 @@ fn is_ready(group: &&CoveredGroup<'_>) -> bool {
     group.ready_capacity > 0
 }
 
-/// The first instance of `groups` that an operator drained.
+/// Returns the first instance in `groups` that an operator has drained.
 fn first_drained<'a>(view: &'a ServiceView, groups: &[&CoveredGroup<'_>]) -> Option<&'a Instance> {
     let is_in_groups =
         |instance: &Instance| groups.iter().any(|group| group.name == instance.group());
@@ -387,37 +390,37 @@ mod tests {
     }
 
     #[test]
-    fn total_outage_is_named_as_such() {
+    fn total_outage_raises_service_down() {
         let mut catalog = Catalog::with(&[("v1", 1)]);
         catalog.deregister("v1-0");
         assert_alarm(
             &catalog,
             AlarmKind::ServiceDown,
-            "all calls to catalog fail: no instance is ready. Start instances of v1",
+            "all requests to catalog are failing: no ready instances. Start instances of v1",
         );
         let raised = alarms(&catalog.view(), true);
         assert!(
             raised[0]
                 .message
-                .starts_with("new calls to catalog may fail"),
+                .starts_with("new requests to catalog may fail"),
             "{raised:?}"
         );
     }
 
     #[test]
-    fn drained_instance_is_named_with_the_command_that_ends_it() {
+    fn drained_group_suggests_undrain() {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
         catalog.drain("v1-0");
         assert_alarm(
             &catalog,
             AlarmKind::GroupDown,
-            "no instance of v1 is ready, and its calls go to v2: an operator drained v1-0. To end \
-             this: trimtab instance undrain catalog v1-0",
+            "no ready instances in v1, so its traffic is going to v2: an operator drained v1-0. \
+             To restore it: trimtab instance undrain catalog v1-0",
         );
     }
 
     #[test]
-    fn outage_beside_ready_dark_group_names_the_switch() {
+    fn outage_with_ready_dark_group_suggests_switch() {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
         catalog.set_policy(RoutePolicy {
             fallback: FallbackPolicy::Standby,
@@ -427,20 +430,20 @@ mod tests {
         assert_alarm(
             &catalog,
             AlarmKind::ServiceDown,
-            "all calls to catalog fail: no instance of v1 is ready, and the policy forbids a fallback \
-             to the other groups. Start instances of v1, or: trimtab switch catalog v2",
+            "all requests to catalog are failing: no ready instances in v1, and the policy \
+             forbids fallback. Start instances of v1, or switch groups: trimtab switch catalog v2",
         );
     }
 
     #[test]
-    fn calls_that_left_the_route_for_several_groups_name_reroute() {
+    fn fallback_to_multiple_groups_suggests_reroute() {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1), ("v3", 2)]);
         catalog.deregister("v1-0");
         assert_alarm(
             &catalog,
             AlarmKind::GroupDown,
-            "no instance of v1 is ready: all calls to catalog go to v2, v3. \
-             To make that the route: trimtab reroute catalog",
+            "no ready instances in v1: all catalog traffic is going to v2, v3. To make this \
+             permanent: trimtab reroute catalog",
         );
     }
 
@@ -451,58 +454,58 @@ mod tests {
         assert_alarm(
             &catalog,
             AlarmKind::GroupDown,
-            "no instance of v1 is ready: xDS and DNS clients of catalog call v2. Suspect instances \
-             of v1 may come back. If they are gone: trimtab switch catalog v2",
+            "no ready instances in v1: xDS and DNS clients of catalog are using v2. The suspect \
+             instances in v1 may recover. If they are gone: trimtab switch catalog v2",
         );
     }
 
     #[test]
-    fn lost_canary_names_where_its_calls_go() {
+    fn lost_canary_reports_where_traffic_goes() {
         let mut catalog = Catalog::with(&[("v1", 2), ("v2", 1)]);
         catalog.set_weights(&[("v1", 9_000), ("v2", 1_000)]);
         catalog.declare("v2-0", DeclaredStatus::Draining);
         assert_alarm(
             &catalog,
             AlarmKind::GroupDown,
-            "no instance of v2 is ready: its calls go to v1. \
-             Start instances of v2, or: trimtab switch catalog v1",
+            "no ready instances in v2: its traffic is going to v1. Start instances of v2, or \
+             switch groups: trimtab switch catalog v1",
         );
     }
 
     #[test]
-    fn suspect_instances_are_the_last_that_can_answer() {
+    fn only_suspect_instances_raises_service_down() {
         let mut catalog = Catalog::with(&[("v1", 2)]);
         catalog.suspect(&["v1-0", "v1-1"]);
         assert_alarm(
             &catalog,
             AlarmKind::ServiceDown,
-            "calls to catalog may fail: no instance of v1 is ready, and they go to suspect ones. \
-             Look at the instances of v1 and at their network",
+            "requests to catalog may fail: only suspect instances are available in v1. Check the \
+             instances in v1 and their network",
         );
     }
 
     #[test]
-    fn release_that_is_suspect_as_a_whole_names_the_switch() {
+    fn fully_suspect_release_suggests_switch() {
         let mut catalog = Catalog::with(&[("v1", 3), ("v2", 1)]);
         catalog.suspect(&["v1-0", "v1-1", "v1-2"]);
         assert_alarm(
             &catalog,
             AlarmKind::ServiceDown,
-            "calls to catalog may fail: no instance of v1 is ready, and they go to suspect ones. Look at \
-             the instances of v1 and at their network. If they are gone: trimtab switch catalog v2",
+            "requests to catalog may fail: only suspect instances are available in v1. Check the \
+             instances in v1 and their network. If they are gone: trimtab switch catalog v2",
         );
     }
 
     #[test]
-    fn retiring_group_that_takes_the_calls_is_not_switched_to() {
+    fn fallback_to_retiring_group_does_not_suggest_switch() {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
         catalog.tear_down("v2");
         catalog.deregister("v1-0");
         assert_alarm(
             &catalog,
             AlarmKind::GroupDown,
-            "no instance of v1 is ready: all calls to catalog go to v2, which is being torn down. \
-             Start instances of v1",
+            "no ready instances in v1: all catalog traffic is going to v2, which is being torn \
+             down. Start instances of v1",
         );
     }
 }

@@ -1,5 +1,4 @@
-//! Selects the alarms of one service from those about its route, calls, instances and callers
-//! (pure).
+//! Combines a service's route, request, instance and caller alarms, dropping redundant ones (pure).
 
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::{ActionKind, Alarm, AlarmKind, GroupState, GroupStatus};
@@ -14,7 +13,7 @@ use super::{
 use crate::monitor::service_details::ServiceDetails;
 use crate::monitor::stored_state::StoredState;
 
-/// All alarms of a service, causes before their effects.
+/// Returns all of a service's alarms, with causes ordered before their effects.
 pub(in crate::monitor) fn alarms(
     view: &ServiceView,
     groups: &[GroupStatus],
@@ -25,8 +24,7 @@ pub(in crate::monitor) fn alarms(
     let service = &view.service;
     let stored = &details.stored;
 
-    // A service without instances and callers has no failing calls, so its empty groups are no
-    // reason for an alarm.
+    // A service with no instances and no callers is unused rather than down.
     let is_gone = view.instances.is_empty() && callers.count.callers == 0;
     let mut alarms = if is_gone {
         Vec::new()
@@ -35,8 +33,8 @@ pub(in crate::monitor) fn alarms(
         route::alarms(view, has_successes)
     };
 
-    // The counted calls show the shares of the route only if callers can follow the route, and
-    // none of these calls is from before its last change.
+    // Observed traffic only reflects the weights if callers can follow the route and the load
+    // window starts after the latest route change.
     let follows_route = alarms.is_empty() && !is_gone;
     let is_settled = follows_route && details.settles_within.is_zero();
 
@@ -68,9 +66,9 @@ pub(in crate::monitor) fn alarms(
     alarms
 }
 
-/// Adds the alarms about a route that may be wrong, because it is from a snapshot or was guessed.
+/// Adds alarms for a route that may be wrong because it was restored from a snapshot or guessed.
 fn add_uncertain_route(alarms: &mut Vec<Alarm>, view: &ServiceView, stored: &StoredState) {
-    // An outdated route can be the cause of the other alarms about the route, so it comes first.
+    // List an outdated route first, since it may be causing the other route alarms.
     if let Some(reported) = &stored.reported_route {
         alarms.insert(0, route::outdated(view, reported));
     }
@@ -79,7 +77,7 @@ fn add_uncertain_route(alarms: &mut Vec<Alarm>, view: &ServiceView, stored: &Sto
     }
 }
 
-/// Adds the alarms that follow from the reported calls.
+/// Adds the alarms derived from load reports.
 fn add_failing_requests(
     alarms: &mut Vec<Alarm>,
     view: &ServiceView,
@@ -94,15 +92,15 @@ fn add_failing_requests(
     let findings = details.requests.evidence(view, load, is_settled).findings();
     for finding in findings {
         let alarm = requests::from_finding(&view.service, finding);
-        // `ServiceDown` already says that all calls fail, and why, so it replaces `HighErrorRate`.
+        // `ServiceDown` already explains why requests are failing, so it supersedes
+        // `HighErrorRate`.
         if !is_down || alarm.kind() != AlarmKind::HighErrorRate {
             alarms.push(alarm);
         }
     }
 }
 
-/// Adds the alarms about delayed removals, groups that are too small, and instances that share an
-/// address or an id.
+/// Adds alarms for mass expiries, undersized groups, and address or ID conflicts.
 fn add_registration_problems(alarms: &mut Vec<Alarm>, details: &ServiceDetails) {
     let stored = &details.stored;
     for expiry in &details.mass_expiries {
@@ -115,7 +113,7 @@ fn add_registration_problems(alarms: &mut Vec<Alarm>, details: &ServiceDetails) 
     }
 }
 
-/// Adds the alarms about instances that are suspect, or were lost a short time ago.
+/// Adds alarms for suspect or recently lost instances.
 fn add_lost_instances(
     alarms: &mut Vec<Alarm>,
     view: &ServiceView,
@@ -128,7 +126,7 @@ fn add_lost_instances(
     alarms.extend(instances::lost_capacity(groups, details.loss, details.now));
 }
 
-/// Corrects the other alarms of a service whose calls fail.
+/// Adjusts the other alarms when the whole service has a high error rate.
 fn adapt_to_failing_requests(alarms: &mut Vec<Alarm>, view: &ServiceView, groups: &[GroupStatus]) {
     let Some(failing) = alarms
         .iter()
@@ -137,8 +135,8 @@ fn adapt_to_failing_requests(alarms: &mut Vec<Alarm>, view: &ServiceView, groups
         return;
     };
 
-    // Just after a switch, the new release is also worse than the last calls of the old one. One
-    // alarm with the advice to roll it back is enough.
+    // Just after a switch, both the service and the new release can raise an error rate alarm. Keep
+    // only one if they suggest the same rollback.
     if let Some(advised) = failing.action.clone() {
         alarms.retain(|alarm| {
             alarm.kind() != AlarmKind::ReleaseHighErrorRate
@@ -146,7 +144,7 @@ fn adapt_to_failing_requests(alarms: &mut Vec<Alarm>, view: &ServiceView, groups
         });
     }
 
-    // A group without weight that gets the failing calls now must not become the route.
+    // Never suggest switching to a fallback group that is itself failing requests.
     let can_fail_over = groups
         .iter()
         .any(|group| group.state() == GroupState::Remote && group.ready > 0);
@@ -165,18 +163,18 @@ fn adapt_to_failing_requests(alarms: &mut Vec<Alarm>, view: &ServiceView, groups
 
         let name = &group.name;
         if can_fail_over && group.state() == GroupState::Dark {
-            alarm.advice = format!("The calls to {name} fail. To send them to the other region");
+            alarm.advice = format!("Requests to {name} are failing. To fail over to the other region");
             alarm.action = action(Verb::Rollback, &view.service, name);
         } else {
             alarm.advice =
-                format!("The calls to {name} fail, so start instances of a release that works");
+                format!("Requests to {name} are failing, so start instances of a working release");
             alarm.action = None;
         }
     }
 }
 
-/// Corrects advice to roll back, and lets the alarms of a rollout replace the general ones.
-/// Without such alarms, adds the alarm about a recovered split, if there is one.
+/// Adjusts rollback advice and merges in the live rollout's alarms. If there is no live rollout,
+/// reports any traffic split recovered after data loss.
 fn adapt_to_rollout(alarms: &mut Vec<Alarm>, view: &ServiceView, stored: &StoredState) {
     for alarm in alarms.iter_mut() {
         rollback_advice::adjust(alarm, &view.service, stored);

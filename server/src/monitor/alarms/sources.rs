@@ -1,4 +1,4 @@
-//! Alarms about sources that are silent, and routes that were guessed for them (pure).
+//! Alarms for stale sources and guessed routes (pure).
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use trimtab_registry::view::ServiceView;
 
 use super::{action, alarm, command, since};
 
-/// The time of silence after which a source has an alarm. A restart of a sync or of an apiserver
-/// takes less time, so it raises none.
+/// How long a source may be stale before an alarm fires. This is long enough to ride out a restart
+/// of the sync controller or API server.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
 pub(in crate::monitor) fn is_stale(source: &SourceStatus) -> bool {
@@ -21,13 +21,13 @@ pub(in crate::monitor) fn is_stale(source: &SourceStatus) -> bool {
         || stale_alarms(source, Timestamp::UNIX_EPOCH).next().is_some()
 }
 
-/// Whether a source is a link. A silent link gets no alarm here, because each service that allows
-/// the link has an alarm about its failover.
+/// Returns `true` if `source` is a link. Stale links are reported by each service's failover alarm
+/// instead.
 fn is_link(source: &str) -> bool {
     SourceName::parse(source).is_ok_and(|name| name.is_link())
 }
 
-/// The alarms of a source and of its namespaces.
+/// Returns the alarms for a source and its namespaces.
 pub(in crate::monitor) fn stale_alarms(
     source: &SourceStatus,
     now: Timestamp,
@@ -49,17 +49,18 @@ fn namespace_alarm(source: &str, namespace: &StaleNamespace, now: Timestamp) -> 
         ..
     } = namespace;
 
-    // A namespace that cannot be read has the time since its problem began. A namespace that is not
-    // watched has no such time, and gets its alarm at once.
+    // Unreadable namespaces get a grace period. Unwatched ones have no `stale_for` and are reported
+    // immediately.
     let time = namespace.stale_for();
     let (cause, advice) = match time {
         Some(time) if time < STALE_AFTER => return None,
         Some(_) => (
             format!("cannot read namespace {name}: {}", quoted(problem)),
-            "Restore the rights of the sync. If the namespace is gone, take it off sync.namespaces, and",
+            "Restore the sync controller's permissions. If the namespace was deleted, remove it \
+             from sync.namespaces and run",
         ),
         None => (
-            format!("does not watch namespace {name}"),
+            format!("is not watching namespace {name}"),
             "Add it to sync.namespaces. If its Pods are gone",
         ),
     };
@@ -67,7 +68,7 @@ fn namespace_alarm(source: &str, namespace: &StaleNamespace, now: Timestamp) -> 
     let message = format!("source {source} {cause}");
     Some(Alarm {
         details: vec![format!(
-            "The registry keeps its {} unchanged, and new ones get no calls",
+            "The registry is still serving its last known {}, and new Pods get no traffic",
             pluralize(instances, "instance")
         )],
         advice: advice.to_owned(),
@@ -87,27 +88,28 @@ fn source_alarm(source: &SourceStatus, now: Timestamp) -> Option<Alarm> {
         name, instances, ..
     } = source;
     let effect = format!(
-        "The registry keeps its {} unchanged, also those that have ended, and new ones get no calls",
+        "The registry is still serving its last known {}, including any that have exited, and \
+         new Pods get no traffic",
         pluralize(instances, "instance")
     );
 
     let seconds = time.as_secs();
     let alarm = match source.problem.as_str() {
         "" => Alarm {
-            advice: "Start its sync. If the source is gone for good".to_owned(),
+            advice: "Start its sync controller. If the source is permanently gone".to_owned(),
             action: command(format!("trimtab source remove {name}")),
             ..alarm(
                 AlarmKind::SourceStale,
-                format!("source {name} has been silent for {seconds} s"),
+                format!("source {name} has not reported for {seconds} s"),
             )
         },
         problem => Alarm {
-            advice: "For the whole reason".to_owned(),
+            advice: "To see the full error".to_owned(),
             action: command("trimtab source list"),
             ..alarm(
                 AlarmKind::SourceStale,
                 format!(
-                    "source {name} has not known its instances for {seconds} s: {}",
+                    "source {name} has been failing to sync for {seconds} s: {}",
                     quoted(problem)
                 ),
             )
@@ -121,7 +123,7 @@ fn source_alarm(source: &SourceStatus, now: Timestamp) -> Option<Alarm> {
     })
 }
 
-/// The alarms of the silent sources that have instances in a view.
+/// Returns alarms for the stale sources that have instances in `view`.
 pub(in crate::monitor) fn service_alarms(
     view: &ServiceView,
     sources: &[SourceStatus],
@@ -152,11 +154,11 @@ pub(in crate::monitor) fn service_alarms(
 pub(super) fn guessed_route(view: &ServiceView) -> Option<Alarm> {
     let group = view.route.weights.only()?;
     let message = format!(
-        "the route is a guess: several groups appeared at once, and {group} got all calls because it has the oldest ready instance"
+        "the route is a guess: {group} got all traffic because it has the oldest ready instance"
     );
     Some(Alarm {
         group: group.to_string(),
-        advice: format!("Switch to the group that should get the calls. If that is {group}"),
+        advice: format!("Several groups appeared together, so switch to the intended one. To confirm {group}"),
         action: action(Verb::Switch, &view.service, group.as_str()),
         ..alarm(AlarmKind::RouteUnconfirmed, message)
     })
@@ -168,7 +170,7 @@ mod tests {
     use crate::convert;
 
     #[test]
-    fn alarm_begins_after_30_seconds_and_has_the_problem() {
+    fn alarm_fires_after_30_seconds_and_includes_error() {
         let text = |seconds, problem: &str| {
             let source = SourceStatus {
                 name: "prod".into(),

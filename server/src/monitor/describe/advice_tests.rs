@@ -1,4 +1,5 @@
-//! Follows the advice of each alarm in generated incidents, and checks the true rate of failures.
+//! Generates random incidents and checks that following an alarm's advice never raises the error
+//! rate.
 
 mod system;
 
@@ -8,19 +9,19 @@ use trimtab_proto::v1::ActionKind;
 
 use self::system::{Fault, System};
 
-/// An incident is observed for so many periods of 10 seconds.
+/// Number of 10-second periods for which each incident is observed.
 const PERIODS: usize = 4;
 
 #[derive(Debug, Default)]
 struct Counts {
     systems: u32,
-    /// The actions that were followed.
+    /// Number of suggested actions that were tried.
     actions: u32,
-    /// The seeds in which one of them raised the failures.
+    /// Seeds for which an action raised the error rate.
     harmful: Vec<u64>,
-    /// The systems whose only fault is a bad release, and that had an alarm about calls.
+    /// Number of systems that raised an alarm and whose only fault was a bad release.
     bad_releases: u32,
-    /// Those whose first alarms did not advise its rollback, by the kind of the case.
+    /// Number of bad releases whose first alarms didn't suggest a rollback, by reason.
     not_advised: BTreeMap<&'static str, u32>,
 }
 
@@ -57,9 +58,9 @@ fn run(seeds: std::ops::Range<u64>) -> Counts {
                 if !is_advised {
                     let has_own_alarm = alarms.iter().any(|alarm| alarm.service == service);
                     let kind = match fault {
-                        _ if system.has_small_old_release(&service) => "the old release has shrunk",
+                        _ if system.has_small_old_release(&service) => "the old release was scaled down",
                         Fault::OverloadsDependencies => "the release overloads a dependency",
-                        _ if !has_own_alarm => "only its callers have an alarm yet",
+                        _ if !has_own_alarm => "only its callers have alarms so far",
                         _ => "other",
                     };
                     *counts.not_advised.entry(kind).or_default() += 1;
@@ -77,19 +78,19 @@ fn assert_advice_is_safe(counts: &Counts) {
     assert!(counts.actions > counts.systems / 2, "{counts:?}");
     assert!(counts.bad_releases > counts.systems / 5, "{counts:?}");
 
-    // Chance can hide the difference between two releases in the first 10 seconds.
+    // Sampling noise can hide the difference between releases in the first 10 seconds.
     let others = counts.not_advised.get("other").copied().unwrap_or_default();
     assert!(others * 20 <= counts.bad_releases, "{counts:?}");
 }
 
 #[test]
-fn no_advice_raises_the_failures() {
+fn advice_never_raises_error_rate() {
     assert_advice_is_safe(&run(0..300));
 }
 
 #[test]
-#[ignore = "it takes minutes"]
-fn no_advice_raises_the_failures_of_ten_thousand_systems() {
+#[ignore = "takes several minutes"]
+fn advice_never_raises_error_rate_in_ten_thousand_systems() {
     let counts = run(1_000..11_000);
     assert_advice_is_safe(&counts);
     eprintln!("{counts:#?}");

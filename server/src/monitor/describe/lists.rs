@@ -1,5 +1,5 @@
-//! The lists that only the description of a single service has: instances, callers and statuses
-//! (pure).
+//! The instance, caller and status code lists, which are only included when describing a single
+//! service (pure).
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::monitor::{lagging_callers, unsupported_settings};
 const THIRD_PARTY_CALLERS_MAX: usize = 100;
 const STATUSES_MAX: usize = 10;
 
-/// Adds the lists to a description. `part_of` returns the release to which a caller belongs.
+/// Adds the lists to `description`. `part_of` returns the release that a caller belongs to.
 pub(in crate::monitor) fn add(
     description: &mut DescribeResponse,
     view: &ServiceView,
@@ -59,8 +59,8 @@ pub(in crate::monitor) fn add(
         .collect();
 }
 
-/// Callers without the client crate: first those that rejected a response, then the furthest
-/// behind.
+/// Returns the callers that don't use the client crate. Those that rejected an update come first,
+/// followed by the furthest behind.
 pub(super) fn third_party_callers<'a>(
     service: &ServiceName,
     cluster: &'a ClusterAcks,
@@ -98,7 +98,7 @@ fn detail(instance: &Instance, load: &ServiceLoad) -> InstanceDetail {
     let ttl = Duration::from_millis(instance.ttl().as_millis());
     let not_ready = instance.not_ready.as_deref();
     let reason = match not_ready {
-        Some(_) if has_lease && instance.suspect_since().is_some() => "its keepalives have stopped",
+        Some(_) if has_lease && instance.suspect_since().is_some() => "it stopped sending keepalives",
         Some(not_ready) => not_ready.reason.as_str(),
         None if instance.is_torn_down => "its group is being torn down",
         None => "",
@@ -179,8 +179,8 @@ mod tests {
             (description.callers, description.third_party_callers_total),
             (4, 3)
         );
-        let alarm = "1 of the callers reject updates and keep their last configuration; \
-                     \"web-d (gRPC Go 1.80)\": \"no such policy\"";
+        let alarm = "1 caller rejected an update and kept the previous configuration; \"web-d (gRPC Go \
+             1.80)\" reported \"no such policy\"";
         assert_eq!(description.alarms[0].message, alarm);
     }
 

@@ -1,4 +1,4 @@
-//! Decides which changes of alarms the webhook sends, and when (pure).
+//! Decides which alarm transitions to send to the webhook, and when (pure).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -10,65 +10,67 @@ use super::event::{self, Event};
 use crate::monitor::alarm_tracker::{AlarmChange, AlarmKey, Change};
 use crate::monitor::alarms::causes;
 
-/// The time after the first failures by which the callers of all dependencies have reported. It
-/// also covers two periods of the history of calls, which show whether an instance only seems
-/// faulty because callers have ejected the others.
+/// How long to hold an error alarm while the load reports that identify its cause arrive.
+///
+/// This also spans two load history periods, enough to tell whether an instance only looks faulty
+/// because callers ejected the others.
 const ROOT_CAUSE_DELAY: Duration = Duration::from_millis(4_500);
 
-/// A symptom ends within this time after its cause. Otherwise it is sent as an alarm of its own.
+/// How long a symptom may outlast its cause before it gets its own notification.
 const SYMPTOM_GRACE: Duration = Duration::from_secs(20);
 
-/// After an election, callers and sources need this time to reach the new leader and to show their
-/// problems again.
+/// Time allowed after an election for callers and sources to reconnect and report their problems to
+/// the new leader.
 const ELECTION_GRACE: Duration = Duration::from_secs(60);
 
-/// A link imports the instances of a service within this time after `source allow`.
+/// Time allowed for a link to import a service's instances after `source allow`.
 const LINK_STARTUP_GRACE: Duration = Duration::from_secs(10);
 
-/// Maximum number of waiting events of one alarm. The limit is needed because an alarm can begin
-/// and end again and again.
+/// Maximum number of queued events per alarm, which bounds the backlog from a flapping alarm.
 const QUEUED_MAX: usize = 8;
 
-/// The changes of alarms on their way to the webhook. The key of each map is the subject of an
-/// event.
+/// Alarm transitions awaiting delivery. Every map is keyed by event subject.
 #[derive(Default)]
 pub(super) struct AlarmQueue {
-    /// The changes that were not sent yet, the oldest first.
+    /// Unsent transitions, oldest first.
     waiting: BTreeMap<String, VecDeque<AlarmChange>>,
-    /// The alarms whose begin was sent. The event for the end repeats the text of the begin, so
-    /// that a receiver can match the two.
+    /// Alarms that have been sent as firing. The resolved event repeats the same text, so that
+    /// receivers can match the two.
     sent: BTreeMap<String, Alarm>,
-    /// The symptoms that are not sent, each with the last time at which its cause was sent and had
-    /// not ended.
+    /// Suppressed symptoms, each with the last time its cause was known to be firing.
     suppressed: BTreeMap<String, Timestamp>,
-    /// The alarms from before the election, each with the time until which its end is not certain.
+    /// Alarms that predate the election, each with the earliest time it may be reported as
+    /// resolved.
     inherited: BTreeMap<String, Timestamp>,
 }
 
-/// What happens to the oldest event of a subject.
+/// What to do with a subject's oldest event.
 #[derive(Clone, Copy, PartialEq)]
 enum Decision {
     Send,
     Wait,
-    /// The event waits, and is dropped together with the next event, which undoes it.
+    /// Hold the event, and drop it if the opposite transition arrives and cancels it out.
     Suppress,
 }
 
 impl AlarmQueue {
-    /// Adds a change, if its alarm needs a person. `has_all_traffic` says whether the group of the
-    /// alarm has all weight now.
+    /// Queues a transition if the alarm warrants a notification. `has_all_traffic` is whether the
+    /// alarm's group currently has 100% of the weight.
     pub(super) fn push(&mut self, changed: AlarmChange, has_all_traffic: bool) {
         let subject = event::alarm_subject(&changed.alarm);
         let should_notify = match changed.alarm.kind() {
-            // The status can be from before this replica's election, so the alarm may be over
-            // already.
+            // This replica is the leader, so a `NoLeader` alarm is probably left over from before
+            // its election.
             AlarmKind::NoLeader => false,
-            // The rollout waits for a deploy job that has ended, and has no event for that.
+            // No rollout event covers a rollout that is stuck waiting for a deploy job that has
+            // exited.
             AlarmKind::CheckOverdue => true,
-            // No call fails yet, so an operator would notice it only in the outage.
+            // A broken failover causes no errors, so it would otherwise go unnoticed until an
+            // outage.
             AlarmKind::FailoverUnavailable => true,
-            // A rollout or a deploy script watches a canary, but may have ended after the switch.
-            // The end of such an alarm usually comes from a rollback, so the weight is gone then.
+            // A canary is watched by its rollout or deploy script, so only notify once the release
+            // has all the traffic. Ignore the weight on resolution, since that usually follows a
+            // rollback.
             AlarmKind::ReleaseHighErrorRate | AlarmKind::ReleaseHighLatency => match changed.change
             {
                 Change::Resolved => self.is_firing(&subject),
@@ -88,13 +90,12 @@ impl AlarmQueue {
         let queue = self.waiting.entry(subject).or_default();
         queue.push_back(changed);
         if queue.len() > QUEUED_MAX {
-            // The two oldest events, a begin and an end, are dropped together, so that the rest
-            // still alternates.
+            // Drop the two oldest events, so that firing and resolved events still alternate.
             queue.drain(..2);
         }
     }
 
-    /// Whether the last event of a subject, sent or waiting, is a begin.
+    /// Returns `true` if the subject's latest event, whether sent or queued, is a firing event.
     fn is_firing(&self, subject: &str) -> bool {
         match self.waiting.get(subject).and_then(VecDeque::back) {
             Some(last) => last.change != Change::Resolved,
@@ -102,8 +103,10 @@ impl AlarmQueue {
         }
     }
 
-    /// Takes the oldest event of each subject that is not `busy`. `current` has the alarms of the
-    /// status at `status_at`. An alarm that is still raised is sent with its newest text.
+    /// Dequeues the next due event for each subject that isn't `busy`.
+    ///
+    /// `current` holds the alarms firing at `status_at`, and is used to send each alarm's latest
+    /// text.
     pub(super) fn pop_due<'a>(
         &mut self,
         status_at: Timestamp,
@@ -135,7 +138,8 @@ impl AlarmQueue {
                 queue.pop_front();
                 events.push(self.record(subject, changed, current.clone()));
             } else if decision == Decision::Suppress && queue.len() >= 2 {
-                // The last leader may have sent the begin of an inherited alarm, so its end stays.
+                // Keep an inherited alarm's resolved event, because the previous leader may have
+                // reported it as firing.
                 let dropped = if changed.change == Change::AlreadyFiring {
                     1
                 } else {
@@ -150,7 +154,8 @@ impl AlarmQueue {
         events
     }
 
-    /// Whether another current alarm of the same service makes this event redundant or false.
+    /// Returns `true` if another alarm on the same service makes this event redundant or
+    /// misleading.
     fn is_inhibited<'a>(
         &self,
         changed: &AlarmChange,
@@ -163,8 +168,8 @@ impl AlarmQueue {
 
         let mut service_alarms = current.filter(|other| other.service == changed.alarm.service);
         match (changed.change, changed.alarm.kind()) {
-            // An outage that takes another form has not ended. The receiver must first know that
-            // form.
+            // If the outage continues under a different alarm, don't report a resolution until the
+            // receiver has been told about that alarm.
             (Change::Resolved, ServiceDown | FailedOver) => service_alarms.any(|other| {
                 matches!(other.kind(), ServiceDown | FailedOver | GroupDown)
                     && !self.sent.contains_key(&event::alarm_subject(other))
@@ -177,8 +182,8 @@ impl AlarmQueue {
     }
 
     fn decide(&mut self, subject: &str, changed: &AlarmChange, status_at: Timestamp) -> Decision {
-        // Soon after an election, an alarm can seem to have ended only because its problem was not
-        // reported to the new leader yet.
+        // Just after an election, an alarm may appear resolved only because the new leader hasn't
+        // heard about the problem yet.
         if changed.change == Change::Resolved {
             return if self.inherited.contains_key(subject) {
                 Decision::Suppress
@@ -187,9 +192,9 @@ impl AlarmQueue {
             };
         }
 
-        // An incident is sent only once, so it must wait for the reports that show its cause and
-        // its symptoms. Each caller reports once a second. The age is an absolute difference,
-        // because the wall clock can go back.
+        // An incident is only sent once, so wait for the load reports (one per caller per second)
+        // that reveal its cause and symptoms. `abs_diff` guards against the wall clock going
+        // backward.
         let age = status_at.abs_diff(changed.at);
         match changed.alarm.kind() {
             AlarmKind::HighErrorRate | AlarmKind::ServiceDown | AlarmKind::ReleaseHighErrorRate
@@ -202,7 +207,7 @@ impl AlarmQueue {
         }
     }
 
-    /// Leaves a symptom out while its cause has been sent and has not ended.
+    /// Suppresses a symptom while its cause has been sent and is still firing.
     fn decide_symptom(&mut self, subject: &str, alarm: &Alarm, status_at: Timestamp) -> Decision {
         let is_cause = |other: &Alarm| {
             !alarm.likely_cause.is_empty()
@@ -210,13 +215,13 @@ impl AlarmQueue {
                 && causes::is_health_alarm(other)
         };
 
-        // The cause was sent and has not ended, so the receiver already knows of the incident.
+        // The receiver already knows about the incident from its cause.
         if self.sent.values().any(is_cause) {
             self.suppressed.insert(subject.to_owned(), status_at);
             return Decision::Suppress;
         }
 
-        // The cause may be about to be sent, so the symptom waits for that decision.
+        // The cause may be about to be sent, so hold the symptom until that is decided.
         let mut oldest = self.waiting.values().filter_map(VecDeque::front);
         if oldest
             .any(|other| is_cause(&other.alarm) && status_at.abs_diff(other.at) < SYMPTOM_GRACE)
@@ -224,8 +229,8 @@ impl AlarmQueue {
             return Decision::Wait;
         }
 
-        // The cause has ended, was never sent, or is not named any more. A symptom that was left
-        // out gets some time to end too, before it is sent as an alarm of its own.
+        // No notification covers this alarm now. If it was suppressed earlier, give it time to
+        // resolve before sending it separately.
         match self.suppressed.get(subject) {
             Some(covered) if status_at.abs_diff(*covered) < SYMPTOM_GRACE => Decision::Suppress,
             _ => Decision::Send,
@@ -251,7 +256,7 @@ impl AlarmQueue {
     }
 }
 
-/// The alarm as it is now, or as it began if it has ended.
+/// Returns the current version of `alarm`, or `alarm` itself if it has resolved.
 fn newest<'a>(alarm: Alarm, current: impl Iterator<Item = &'a Alarm>) -> Alarm {
     let key = AlarmKey::new(&alarm);
     let mut service_alarms = current.filter(|other| other.service == alarm.service);
@@ -261,8 +266,8 @@ fn newest<'a>(alarm: Alarm, current: impl Iterator<Item = &'a Alarm>) -> Alarm {
         .unwrap_or(alarm)
 }
 
-/// An alarm leaves its advice to a lesser alarm that explains it. The webhook does not send the
-/// lesser alarm, so its advice is added here.
+/// Copies advice into a service-wide error alarm from the release or instance alarm that explains
+/// it, since that alarm isn't sent.
 fn with_advice<'a>(mut alarm: Alarm, mut current: impl Iterator<Item = &'a Alarm>) -> Alarm {
     if alarm.kind() == AlarmKind::HighErrorRate
         && alarm.action.is_none()
@@ -299,7 +304,7 @@ mod tests {
     fn changed(change: Change, at_ms: u64) -> AlarmChange {
         AlarmChange {
             change,
-            alarm: failing("calls fail"),
+            alarm: failing("requests fail"),
             at: Timestamp::from_millis(at_ms),
         }
     }
@@ -314,21 +319,21 @@ mod tests {
     }
 
     #[test]
-    fn alarm_about_failed_calls_waits_for_its_cause_also_after_an_election() {
+    fn error_alarm_waits_for_cause_even_after_election() {
         for begin in [Change::Fired, Change::AlreadyFiring] {
             let mut queue = AlarmQueue::default();
             queue.push(changed(begin, 1_000), true);
-            assert_eq!(texts(&mut queue, 5_000, &[failing("calls fail")]), [""; 0]);
+            assert_eq!(texts(&mut queue, 5_000, &[failing("requests fail")]), [""; 0]);
             let later = [failing("pay is the cause")];
             assert_eq!(
                 texts(&mut queue, 6_000, &later),
-                ["Alarm of shop: pay is the cause"]
+                ["Alarm firing for shop: pay is the cause"]
             );
             assert_eq!(texts(&mut queue, 9_000, &later), [""; 0]);
             queue.push(changed(Change::Resolved, 64_000), true);
             assert_eq!(
                 texts(&mut queue, 64_000, &[]),
-                ["This alarm of shop has ended. It said: pay is the cause"]
+                ["Alarm resolved for shop (was: pay is the cause)"]
             );
         }
     }
@@ -337,11 +342,12 @@ mod tests {
         Alarm {
             service: "front".to_owned(),
             likely_cause: "shop".to_owned(),
-            ..failing("its calls fail")
+            ..failing("requests fail")
         }
     }
 
-    /// A queue that has sent the cause of an incident, and has left out its symptom.
+    /// Returns a queue in which an incident's cause has fired and resolved, and its symptom is
+    /// still suppressed.
     fn after_one_page() -> AlarmQueue {
         let mut queue = AlarmQueue::default();
         queue.push(
@@ -353,11 +359,11 @@ mod tests {
         );
         queue.push(changed(Change::Fired, 2_000), true);
 
-        let both = [failing("calls fail"), symptom()];
+        let both = [failing("requests fail"), symptom()];
         assert_eq!(texts(&mut queue, 5_000, &both), [""; 0]);
         assert_eq!(
             texts(&mut queue, 7_000, &both),
-            ["Alarm of shop: calls fail"]
+            ["Alarm firing for shop: requests fail"]
         );
         assert_eq!(texts(&mut queue, 90_000, &both), [""; 0]);
 
@@ -385,7 +391,7 @@ mod tests {
         let mut queue = after_one_page();
         assert_eq!(
             texts(&mut queue, 120_000, &[symptom()]),
-            ["Alarm of front: its calls fail"]
+            ["Alarm firing for front: requests fail"]
         );
     }
 
@@ -394,14 +400,14 @@ mod tests {
         let mut queue = AlarmQueue::default();
         queue.push(changed(Change::Fired, 0), true);
         queue.push(change_of(Change::Fired, symptom(), 0), true);
-        let mut both = [failing("calls fail"), symptom()];
+        let mut both = [failing("requests fail"), symptom()];
         assert_eq!(texts(&mut queue, 5_000, &both).len(), 1);
         assert_eq!(texts(&mut queue, 6_000, &both), [""; 0]);
 
         both[1].likely_cause.clear();
         assert_eq!(
             texts(&mut queue, 30_000, &both),
-            ["Alarm of front: its calls fail"]
+            ["Alarm firing for front: requests fail"]
         );
     }
 
@@ -479,14 +485,14 @@ mod tests {
         );
         assert_eq!(
             texts(&mut queue, 5_000, &[symptom()]),
-            ["Alarm of front: its calls fail"]
+            ["Alarm firing for front: requests fail"]
         );
     }
 
     #[test]
-    fn alarm_that_a_new_leader_loses_for_some_seconds_does_not_end() {
+    fn inherited_alarm_does_not_flap_after_election() {
         let mut queue = AlarmQueue::default();
-        let current = [failing("calls fail")];
+        let current = [failing("requests fail")];
         queue.push(changed(Change::AlreadyFiring, 0), true);
         assert_eq!(texts(&mut queue, 5_000, &current).len(), 1);
 
@@ -498,14 +504,14 @@ mod tests {
     }
 
     #[test]
-    fn alarm_that_ends_while_it_waits_is_sent_before_its_end() {
+    fn alarm_resolved_while_queued_sends_both_events_in_order() {
         let mut queue = AlarmQueue::default();
         queue.push(changed(Change::Fired, 1_000), true);
         queue.push(changed(Change::Resolved, 2_000), true);
-        assert_eq!(texts(&mut queue, 6_000, &[]), ["Alarm of shop: calls fail"]);
+        assert_eq!(texts(&mut queue, 6_000, &[]), ["Alarm firing for shop: requests fail"]);
         assert_eq!(
             texts(&mut queue, 6_000, &[]),
-            ["This alarm of shop has ended. It said: calls fail"]
+            ["Alarm resolved for shop (was: requests fail)"]
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The events of the webhook, with their JSON (pure). docs/guides/webhooks.md describes them.
+//! Builds webhook events and their JSON payloads (pure). See `docs/guides/webhooks.md`.
 
 use serde_json::json;
 use trimtab_proto::checksum;
@@ -15,10 +15,10 @@ use crate::monitor::webhook::http_request::Message;
 
 #[derive(Debug)]
 pub(super) struct Event {
-    /// Names the rollout or the alarm.
+    /// Identifies the rollout or alarm that the event is about.
     pub(super) subject: String,
     pub(super) message: Message,
-    /// What to propose after the delivery.
+    /// The command that removes a rollout event from the replicated queue after delivery.
     pub(super) confirmation: Option<ConfirmNotification>,
 }
 
@@ -45,7 +45,7 @@ impl Event {
         }
 
         let mut description = describe(registry, rollout, None, None);
-        // The output of a check can contain secrets.
+        // Check output may contain secrets.
         description.check_output.clear();
 
         let subject = rollout_subject(rollout);
@@ -67,7 +67,7 @@ impl Event {
     }
 }
 
-/// The type of the event for a change of a rollout, and what its text says about the rollout.
+/// Returns the event type for a rollout notification and the verb phrase for its text.
 fn kind_and_phrase(change: &Notification) -> (&'static str, String) {
     let share = percent(change.share);
     match change.kind {
@@ -79,12 +79,12 @@ fn kind_and_phrase(change: &Notification) -> (&'static str, String) {
         NotificationKind::Paused => ("rollout.paused", format!("is paused at {share}%")),
         NotificationKind::TakenOver => (
             "rollout.taken_over",
-            "was taken over, and is no longer judged".to_owned(),
+            "was taken over by an operator, which stopped canary analysis".to_owned(),
         ),
         NotificationKind::CanaryDegraded => (
             "rollout.canary_degraded",
             format!(
-                "has found that the new release is worse, and it still has {share}% of the calls"
+                "found that the canary is degraded but still receives {share}% of traffic"
             ),
         ),
         NotificationKind::RolledBack => (
@@ -92,10 +92,10 @@ fn kind_and_phrase(change: &Notification) -> (&'static str, String) {
             format!("was rolled back at {share}%"),
         ),
         NotificationKind::Passed => ("rollout.passed", format!("passed at {share}%")),
-        NotificationKind::Completed => ("rollout.completed", "has shipped".to_owned()),
+        NotificationKind::Completed => ("rollout.completed", "has completed".to_owned()),
         NotificationKind::ControlDegraded => (
             "rollout.control_degraded",
-            "has found that the old release is worse, so a rollback may do harm".to_owned(),
+            "found that the old release is worse, so rolling back could be harmful".to_owned(),
         ),
     }
 }
@@ -110,11 +110,11 @@ pub(super) fn from_alarm(change: Change, alarm: &Alarm, at: Timestamp) -> Event 
     let name = service.unwrap_or("the registry");
     let (kind, text) = match change {
         Change::AlreadyFiring | Change::Fired => {
-            ("alarm.firing", format!("Alarm of {name}: {alarm}"))
+            ("alarm.firing", format!("Alarm firing for {name}: {alarm}"))
         }
         Change::Resolved => (
             "alarm.resolved",
-            format!("This alarm of {name} has ended. It said: {}", alarm.message),
+            format!("Alarm resolved for {name} (was: {})", alarm.message),
         ),
     };
 

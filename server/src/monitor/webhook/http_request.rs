@@ -1,4 +1,4 @@
-//! Sends one event to the webhook, signed as in the specification Standard Webhooks.
+//! Sends webhook requests, signed according to the Standard Webhooks specification.
 
 use std::error::Error;
 use std::io;
@@ -19,42 +19,40 @@ use trimtab_registry::timestamp::Timestamp;
 
 use crate::net::http_client;
 
-/// The time limit of one attempt.
+/// Per-attempt timeout.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of requests at a time. Each request takes one of the file descriptors that the
-/// replica keeps for itself.
+/// Maximum number of concurrent requests. Each uses one of the replica's reserved file descriptors.
 const REQUESTS_MAX: usize = 8;
 
-/// The shortest key that the specification allows.
+/// Minimum key length allowed by Standard Webhooks.
 const KEY_BYTES_MIN: usize = 24;
 
-/// A failure is shown for this time, unless a later request succeeds.
+/// How long a failed request or dropped event is reported, unless it is cleared sooner.
 const FAILURE_RETENTION: Duration = Duration::from_secs(60 * 60);
 
-/// The flags of the webhook.
+/// Webhook configuration.
 #[derive(Clone, Debug, Default)]
 pub struct WebhookSettings {
     pub url_file: Option<PathBuf>,
     pub key_file: Option<PathBuf>,
     pub authorization_file: Option<PathBuf>,
     pub format: BodyFormat,
-    /// The name of the cluster in the events. If it is empty, the events have the id of the cluster
-    /// instead.
+    /// The cluster name to include in events. If empty, the cluster ID is used.
     pub cluster_name: String,
 }
 
-/// The fields in the body of a request.
+/// Which fields to include in the request body.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum BodyFormat {
-    // These are not doc comments, because they would double the length of the help.
+    // The variants are undocumented on purpose: doc comments would double the length of `--help`.
     #[default]
     Full,
     Text,
 }
 
-/// What the receiver gets. docs/guides/webhooks.md describes the fields.
+/// A webhook payload. See `docs/guides/webhooks.md` for the fields.
 #[derive(Debug)]
 pub(crate) struct Message {
     pub(crate) id: String,
@@ -64,60 +62,62 @@ pub(crate) struct Message {
     pub(crate) data: Value,
 }
 
-/// Sends events to the webhook. The files with the URL and the secrets are read for each request,
-/// so that they can be replaced without a restart.
+/// Sends events to the webhook.
+///
+/// The URL and secret files are reread for every request, so they can be rotated without a restart.
 #[derive(Debug)]
 pub struct Sender {
     url_file: PathBuf,
     settings: WebhookSettings,
     requests: Semaphore,
-    /// When and why the last request has failed. `None` if it has succeeded.
+    /// The latest request's failure, or `None` if it succeeded.
     last_failure: Mutex<Option<Failure>>,
-    /// When and why the last event was given up. The success of a later event does not clear this
-    /// field.
+    /// The most recently dropped event. Only a successful test event clears this.
     last_drop: Mutex<Option<Failure>>,
     pub(crate) failures: Counter,
 }
 
-/// A failed request or a lost event. Failures are ordered by their time.
+/// A failed request or dropped event, ordered by time.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct Failure {
     at: Instant,
     reason: String,
 }
 
-/// Why the webhook cannot be used. No message has the URL, because it is often a secret.
+/// A webhook configuration or delivery error. Messages never include the URL, which is often a
+/// secret.
 #[derive(Debug, thiserror::Error)]
 pub enum WebhookError {
-    #[error("cannot read {path} for the webhook: {cause}")]
+    #[error("failed to read webhook file {path}: {cause}")]
     Read { path: PathBuf, cause: io::Error },
-    #[error("{0} must have one URL that begins with https:// or http://, without a user name")]
+    #[error("{0} must contain a single https:// or http:// URL without credentials")]
     Url(PathBuf),
     #[error(
-        "{0} must have a key of 24 bytes or more. To make one: echo whsec_$(openssl rand -base64 32)"
+        "{0} must contain a base64 key of at least 24 bytes. To generate one: echo \
+         whsec_$(openssl rand -base64 32)"
     )]
     Key(PathBuf),
-    #[error("{0} must have one line with the value of the header, such as: Bearer TOKEN")]
+    #[error("{0} must contain the Authorization header value on one line, such as `Bearer TOKEN`")]
     Authorization(PathBuf),
-    #[error("--webhook-key-file and --webhook-authorization-file need --webhook-url-file")]
+    #[error("--webhook-key-file and --webhook-authorization-file require --webhook-url-file")]
     MissingUrl,
-    #[error("the request failed: {0}")]
+    #[error("request failed: {0}")]
     Request(String),
-    #[error("the receiver answered with {status}")]
+    #[error("receiver responded with {status}")]
     Status {
         status: StatusCode,
-        /// From the header `Retry-After`.
+        /// The delay requested by the `Retry-After` header.
         retry_after: Option<Duration>,
     },
 }
 
 impl WebhookError {
-    /// Whether the receiver has refused the content of the request, so that a retry cannot succeed.
+    /// Returns `true` if the receiver rejected the payload itself, so retrying can't succeed.
     pub(crate) fn is_permanent(&self) -> bool {
         matches!(self, Self::Status { status, .. } if matches!(status.as_u16(), 400 | 413 | 422))
     }
 
-    /// How long the receiver has asked to wait.
+    /// Returns the retry delay that the receiver requested, if any.
     pub(crate) fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Status { retry_after, .. } => *retry_after,
@@ -127,7 +127,7 @@ impl WebhookError {
 }
 
 impl Sender {
-    /// Checks the files. `None` without a URL.
+    /// Validates the configured files and creates a sender. Returns `None` if no URL is configured.
     pub(crate) async fn new(settings: WebhookSettings) -> Result<Option<Sender>, WebhookError> {
         let Some(url_file) = settings.url_file.clone() else {
             if settings.key_file.is_some() || settings.authorization_file.is_some() {
@@ -144,12 +144,12 @@ impl Sender {
             last_drop: Mutex::default(),
             failures: Counter::default(),
         };
-        // This request is not sent: building it reads and checks all files.
+        // Build a throwaway request, which reads and validates every file.
         sender.request("", "").await?;
         Ok(Some(sender))
     }
 
-    /// Succeeds if the receiver answers with a status of 2xx.
+    /// Makes one delivery attempt, which succeeds if the receiver responds with a 2xx status.
     pub(crate) async fn send(
         &self,
         cluster_id: u64,
@@ -168,21 +168,22 @@ impl Sender {
         result
     }
 
-    /// Records that an event is not sent again.
+    /// Records that an event was dropped without being delivered.
     pub(crate) fn record_drop(&self, message: &Message, error: &WebhookError) {
-        let reason = format!("an event {} was dropped, because {error}", message.kind);
+        let reason = format!("{} event was dropped: {error}", message.kind);
         *self.last_drop.lock() = Some(Failure {
             at: Instant::now(),
             reason,
         });
     }
 
-    /// Forgets the last lost event, after an operator has tested the webhook.
+    /// Clears the record of the last dropped event after a successful test.
     pub(crate) fn clear_last_drop(&self) {
         *self.last_drop.lock() = None;
     }
 
-    /// Why the last request has failed or an event was lost, if that was within the last hour.
+    /// Returns the reason for the latest failed request or dropped event, if it was within the last
+    /// hour.
     pub(crate) fn failure(&self) -> Option<String> {
         let failure = self.last_failure.lock().clone();
         let loss = self.last_drop.lock().clone();
@@ -285,7 +286,7 @@ async fn read_key(path: &Path) -> Result<hmac::Key, WebhookError> {
     }
 }
 
-/// Reads `Retry-After`, which has a number of seconds or a date.
+/// Parses a `Retry-After` header, which is either a number of seconds or an HTTP date.
 fn parse_retry_after(value: &HeaderValue) -> Option<Duration> {
     let text = value.to_str().ok()?;
     if let Ok(seconds) = text.parse() {
@@ -296,9 +297,10 @@ fn parse_retry_after(value: &HeaderValue) -> Option<Duration> {
     date.duration_since(SystemTime::now()).ok()
 }
 
-/// Disables mentions in a text. The text can have a reason that any deployer has written. In chat
-/// programs, `<!channel>`, `<users/all>` and `@all` notify everyone. A space of width zero after
-/// the sign prevents that.
+/// Disables chat mentions by inserting a zero-width space after every `<` and `@`.
+///
+/// Any deployer's `--reason` can end up in the text, where `<!channel>`, `<users/all>` or `@all`
+/// would notify everyone.
 fn escape_mentions(text: &str) -> String {
     text.replace('<', "<\u{200b}").replace('@', "@\u{200b}")
 }

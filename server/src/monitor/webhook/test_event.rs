@@ -9,15 +9,17 @@ use crate::monitor::webhook::http_request::Message;
 use crate::wall_clock;
 
 impl Monitor {
-    /// Sends one event with the settings of this replica.
+    /// Sends a test event using this replica's webhook settings.
     ///
     /// # Errors
-    /// FAILED_PRECONDITION if this replica has no webhook, or the receiver has not taken the event.
+    ///
+    /// Returns `FAILED_PRECONDITION` if no webhook is configured or delivery fails.
     pub(crate) async fn test_webhook(&self) -> Result<TestWebhookResponse, Status> {
         let replica_id = self.cluster.id;
         let sender = self.webhook.as_ref().ok_or_else(|| {
             Status::failed_precondition(format!(
-                "replica {replica_id} has no webhook. Start all replicas with --webhook-url-file"
+                "replica {replica_id} has no webhook configured; start every replica with \
+                 --webhook-url-file"
             ))
         })?;
 
@@ -33,7 +35,7 @@ impl Monitor {
         let sent = sender.send(self.cluster.raft.cluster_id(), &message).await;
         sent.map_err(|error| {
             Status::failed_precondition(format!(
-                "replica {replica_id} cannot deliver the test event: {error}"
+                "replica {replica_id} failed to deliver the test event: {error}"
             ))
         })?;
 

@@ -1,4 +1,4 @@
-//! What the layers know about the replica, about one connection, and about one request.
+//! Per-replica, per-connection and per-request state for the admission layers.
 
 use std::sync::{Arc, OnceLock};
 
@@ -16,11 +16,11 @@ use crate::net::admission::rejection::RejectionMetrics;
 use crate::net::admission::request_metrics::RequestMetrics;
 use crate::net::admission::unsent::UnsentBytes;
 
-/// The state of admission, which all ports of a replica share.
+/// Admission state shared by all of a replica's ports.
 #[derive(Debug)]
 pub(crate) struct Admission {
     pub(crate) pressure: watch::Sender<MemoryPressure>,
-    /// The memory that the process may use, in bytes.
+    /// The process's memory limit, in bytes.
     pub(super) memory_limit: Option<usize>,
     pub(super) methods: Methods,
     pub(crate) rejections: RejectionMetrics,
@@ -33,14 +33,14 @@ pub(crate) struct Admission {
 pub(crate) struct Connection {
     pub(crate) admission: Arc<Admission>,
     pub(crate) client: Arc<ClientConnection>,
-    /// The quota of the client. `None` if the client is no tenant.
+    /// The client's quota, or `None` if it isn't a tenant.
     pub(crate) quota: Option<Arc<Quota>>,
     pub(crate) unsent: UnsentBytes,
     /// Set when the first caller on the connection is admitted.
     pub(super) subscribed: OnceLock<Protocol>,
 }
 
-/// A request on its way through the layers.
+/// A request whose method has been identified.
 pub(super) struct ClassifiedRequest<B> {
     pub(super) connection: Arc<Connection>,
     pub(super) method: &'static Method,
@@ -48,7 +48,7 @@ pub(super) struct ClassifiedRequest<B> {
 }
 
 impl Admission {
-    /// `memory_limit` is in bytes.
+    /// Creates the admission state. `memory_limit` is in bytes.
     pub(crate) fn new(
         memory_limit: Option<usize>,
         callers: Arc<ConnectedCallers>,
@@ -81,18 +81,18 @@ impl Admission {
 }
 
 impl Connection {
-    /// Call it before the replica closes this connection for lack of resources.
+    /// Records any callers on this connection as shed. Call this when closing it to free resources.
     pub(crate) fn record_lost_callers(&self) {
         if let Some(protocol) = self.subscribed.get() {
             self.record_shed(*protocol);
         }
     }
 
-    /// Records that a caller was turned away. That keeps `--wait` from succeeding, because the
-    /// caller still uses its old routes.
+    /// Records that a caller was shed. This prevents `--wait` from succeeding, since the caller is
+    /// still using its old routes.
     pub(super) fn record_shed(&self, protocol: Protocol) {
-        // An anonymous client is not recorded. Otherwise anyone who reaches the port could make the
-        // `--wait` of all operators fail.
+        // Ignore anonymous clients, or anyone who can reach the port could make every `--wait`
+        // fail.
         if self.client.subject != Subject::Anonymous {
             self.admission.callers.record_shed(protocol);
         }

@@ -1,5 +1,6 @@
-//! Limits the memory of a message before it is decoded. A field of 2 bytes can take hundreds of
-//! bytes in memory.
+//! Rejects protobuf messages that would use too much memory once decoded.
+//!
+//! Limiting the encoded size isn't enough, because a 2-byte field can expand to hundreds of bytes.
 
 use std::marker::PhantomData;
 
@@ -12,39 +13,42 @@ use tonic::codec::{BufferSettings, DecodeBuf, Decoder};
 use crate::net::admission::limits::DECODED_BYTES_MAX;
 use crate::net::admission::rejection::AdmissionError;
 
-/// The maximum depth of nested messages. prost has the same limit.
+/// Maximum message nesting depth. Matches prost's limit.
 const DEPTH_MAX: usize = 100;
 
-/// Initial size of the buffer for the requests of a stream, in bytes. Each caller has a buffer,
-/// and most requests are acks.
+/// Initial size of a stream's request buffer. Kept small because every caller has one and most
+/// requests are acks.
 const BUFFER_BYTES: usize = 128;
 
-/// The parts of a message type that can take much memory.
+/// A model of a message type's memory use after decoding.
 #[derive(Debug)]
 pub struct Shape {
-    /// Memory of one field, in bytes, roughly.
+    /// Approximate memory used per field, in bytes.
     pub field_bytes: usize,
-    /// The numbers and shapes of the fields that contain repeated messages.
+    /// The field number and shape of each nested message whose own fields must also be counted.
     pub nested: &'static [(u32, &'static Shape)],
 }
 
-/// Decodes the messages of a stream after [`check`].
+/// A decoder that runs [`check`] on each message before decoding it.
 pub(crate) struct CheckedDecoder<T>(&'static Shape, PhantomData<T>);
 
-/// Checks that an encoded message needs at most `DECODED_BYTES_MAX` when it is decoded.
+/// Checks that a message's estimated decoded size is within `DECODED_BYTES_MAX`.
 ///
 /// # Errors
-/// RESOURCE_EXHAUSTED: the message has too many fields. INVALID_ARGUMENT: it cannot be decoded.
+///
+/// Returns `RESOURCE_EXHAUSTED` if the message has too many fields, or `INVALID_ARGUMENT` if it's
+/// malformed.
 pub fn check(message: &[u8], shape: &Shape) -> Result<(), Status> {
     let mut bytes = 0;
     match add_fields(&mut bytes, message, shape, 0) {
         Some(()) => Ok(()),
         None if bytes > DECODED_BYTES_MAX => Err(AdmissionError::TooManyFields.into()),
-        None => Err(Status::invalid_argument("the request cannot be decoded")),
+        None => Err(Status::invalid_argument("failed to decode request")),
     }
 }
 
-/// Adds the memory of each field to `bytes`. Returns `None` at a limit or at an invalid field.
+/// Adds each field's estimated size to `bytes`. Returns `None` if a limit is exceeded or a field is
+/// malformed.
 fn add_fields(bytes: &mut usize, mut message: &[u8], shape: &Shape, depth: usize) -> Option<()> {
     while !message.is_empty() {
         *bytes += shape.field_bytes;
@@ -76,7 +80,7 @@ impl<T: Message + Default> Decoder for CheckedDecoder<T> {
     type Error = Status;
 
     fn decode(&mut self, received: &mut DecodeBuf<'_>) -> Result<Option<T>, Status> {
-        // tonic has the whole message in one piece.
+        // tonic buffers messages contiguously, so the first chunk is the whole message.
         check(received.chunk(), self.0)?;
         T::decode(received)
             .map(Some)
@@ -94,7 +98,7 @@ mod tests {
 
     use super::*;
 
-    /// Eight fields fit. Field 1 has the same type.
+    /// A recursive message type that reaches the limit at eight fields.
     static TREE: Shape = Shape {
         field_bytes: DECODED_BYTES_MAX / 8,
         nested: &[(1, &TREE)],
@@ -105,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_nested_messages_count_and_those_of_texts_do_not() {
+    fn counts_nested_fields_but_not_string_contents() {
         let with = |key: u8, fields: u8| {
             [&[key, 2 * fields][..], &b"\x0a\x00".repeat(fields.into())].concat()
         };
@@ -114,9 +118,9 @@ mod tests {
         assert_eq!(code(&with(0x12, 50)), Code::Ok);
     }
 
-    /// prost decodes it before it finds the error.
+    /// prost would decode the overlong field before noticing the error.
     #[test]
-    fn field_that_is_longer_than_its_message_is_refused() {
+    fn rejects_field_that_overruns_its_message() {
         assert_eq!(code(b"\x0a\x02\x0a\x02\x12\x00"), Code::InvalidArgument);
     }
 }

@@ -1,6 +1,6 @@
-//! A layer that refuses a request at once if a check fails.
+//! Middleware that rejects requests that fail a synchronous check.
 //!
-//! Unlike `tower::filter`, it keeps the type of the error.
+//! Unlike `tower::filter`, this preserves the error type.
 
 use std::future::{Ready, ready};
 use std::task::{Context, Poll};

@@ -1,4 +1,4 @@
-//! The errors of HTTP requests. They have the JSON and the codes of the command line.
+//! HTTP error responses, which use the same JSON format and error codes as the CLI.
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
@@ -10,7 +10,7 @@ use trimtab_proto::error_details::{ErrorDetails, Reason};
 
 use crate::errors::PUSHBACK;
 
-/// A status as an HTTP response.
+/// A gRPC status rendered as an HTTP response.
 #[derive(Debug)]
 pub(crate) struct HttpError {
     status: Status,
@@ -19,7 +19,7 @@ pub(crate) struct HttpError {
 }
 
 impl HttpError {
-    /// INVALID_ARGUMENT.
+    /// Creates an `INVALID_ARGUMENT` error.
     pub(crate) fn invalid(message: impl Into<String>) -> HttpError {
         Status::invalid_argument(message).into()
     }
@@ -37,7 +37,7 @@ impl HttpError {
         }})
     }
 
-    /// Uses an HTTP status that is more precise than the code.
+    /// Overrides the HTTP status derived from the gRPC code.
     pub(crate) fn with_http_status(self, http_status: StatusCode) -> HttpError {
         HttpError {
             http_status,
@@ -68,7 +68,7 @@ impl From<Status> for HttpError {
             }
             Code::ResourceExhausted => (StatusCode::CONFLICT, "rejected"),
             Code::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
-            // 503 would say that nothing has changed, which is not known here.
+            // A 503 would imply that the change wasn't applied, but it may have been.
             Code::Unknown => (StatusCode::GATEWAY_TIMEOUT, "outcome_unknown"),
             Code::DeadlineExceeded => (StatusCode::GATEWAY_TIMEOUT, "wait_timeout"),
             _ => (StatusCode::INTERNAL_SERVER_ERROR, "failed"),

@@ -1,54 +1,57 @@
-//! All numbers that limit connections and requests. docs/reference/limits.md lists them for users.
+//! Connection and request limits. These are documented for users in `docs/reference/limits.md`.
 
 use std::time::Duration;
 
 use trimtab_registry::limits::INSTANCES_MAX;
 
-// === Connections of a replica ===
+// === Per-replica limits ===
 
-/// File descriptors for the replica itself: data files, other replicas, DNS and scrapes.
+/// File descriptors reserved for data files, peer connections, DNS and scrapes.
 const RESERVED_FILES: u64 = 224;
 
-/// Length of the accept queue. All callers of a lost replica connect at once.
+/// Length of the accept queue. When a replica fails, all of its callers reconnect simultaneously.
 pub(crate) const BACKLOG: u32 = 1_024;
 
-/// Connections that tenants cannot use. An operator needs one to revoke a tenant.
+/// Connections that tenants can't use, so that an operator can still connect to revoke a
+/// misbehaving tenant.
 const RESERVED_CONNECTIONS: usize = 512;
 
-/// Connections reserved for the host of each other replica. A replica needs two. Callers on the
-/// same host can use them too.
+/// Connections reserved for each peer's host. A replica only needs two, but callers on the same
+/// host can also use the reservation.
 pub(crate) const CONNECTIONS_PER_REPLICA_HOST: usize = 8;
 
-/// Maximum number of hosts with reserved connections: twice the size of a cluster.
+/// Maximum number of hosts with reserved connections: twice the maximum cluster size.
 pub(crate) const REPLICA_HOSTS_MAX: usize = 64;
 
-/// Bounds of the connections of the HTTP port. Each open console keeps one or two.
+/// Lower bound on the HTTP port's connection limit. Each open console uses one or two connections.
 const HTTP_CONNECTIONS_MIN: usize = 32;
 const HTTP_CONNECTIONS_MAX: usize = 512;
 pub(crate) const DNS_CONNECTIONS_MAX: usize = 64;
 
-/// Maximum memory of an unfinished TLS handshake. `trimtab_tls` reads at most 40 KiB for it.
+/// Worst-case memory use of a pending TLS handshake. `trimtab_tls` reads at most 40 KiB during one.
 const HANDSHAKE_BYTES: usize = 128 << 10;
 
-/// Unfinished handshakes that are allowed at any memory pressure. Instances must still connect.
+/// Number of concurrent handshakes allowed even under memory pressure, so that instances can still
+/// connect.
 pub(crate) const HANDSHAKES_MIN: usize = 128;
 const HANDSHAKES_MAX: usize = 4_096;
 
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = PREFACE_TIMEOUT;
 
-/// How long a new connection waits for the permit of an evicted one, whose task must run first.
+/// How long a new connection waits for an evicted connection's task to release its permit.
 pub(crate) const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Connections of a process that may open this number of files.
+/// Returns the connection limit for a given file descriptor limit.
 pub(crate) fn connections_max(files: u64) -> usize {
     let reserved_files = RESERVED_FILES + http_connections_max(files, None) as u64;
     let connections = files - reserved_files.min(files / 2);
-    // The limit of open files can be infinite, but a semaphore has a maximum number of permits.
+    // File descriptors may be unlimited, so cap the result at a size that a semaphore supports.
     connections.min(1 << 28) as usize
 }
 
-/// Maximum number of connections of the HTTP port. That port has permits of its own, so that probes
-/// and metrics work when the other permits are used up.
+/// Returns the HTTP port's connection limit.
+///
+/// The port has its own pool so that probes and metrics keep working when the other ports are full.
 pub(crate) fn http_connections_max(files: u64, memory_limit: Option<usize>) -> usize {
     usize::try_from(files / 32)
         .unwrap_or(usize::MAX)
@@ -60,132 +63,149 @@ pub(crate) fn tenant_connections_max(connections_max: usize) -> usize {
     connections_max - RESERVED_CONNECTIONS.min(connections_max / 4)
 }
 
-/// Unfinished handshakes of gRPC and xDS. They need no certificate, so they get a tenth of the
-/// memory.
+/// Returns the limit on concurrent TLS handshakes for all ports except the HTTP port.
+///
+/// Anyone can start a handshake without a certificate, so they're budgeted only a tenth of the
+/// memory limit.
 pub(crate) fn handshakes_max(memory_limit: Option<usize>) -> usize {
     let fitting = memory_limit.unwrap_or(usize::MAX) / 10 / HANDSHAKE_BYTES;
     fitting.clamp(HANDSHAKES_MIN, HANDSHAKES_MAX)
 }
 
-// === One connection ===
+// === Per-connection limits ===
 
-/// Time for the HTTP/2 preface, or for the head of an HTTP/1.1 request. gRPC clients allow a
-/// connection the same time. A JVM loads classes after it has connected, which can take seconds.
+/// Timeout for receiving the HTTP/2 preface or the first HTTP/1.1 request head.
+///
+/// This matches gRPC's connect timeout, and allows for JVMs that spend seconds loading classes
+/// after connecting.
 pub(crate) const PREFACE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Time between two HTTP/1.1 requests. Longer than the usual interval of Prometheus.
+/// Idle timeout between HTTP/1.1 requests. Longer than a typical Prometheus scrape interval.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Maximum size of the head of an HTTP/1.1 request.
+/// Maximum size of an HTTP/1.1 request head.
 pub(crate) const HEAD_BYTES_MAX: usize = 64 << 10;
-/// Time for the first HTTP/2 request. Some clients connect before they have a call to make.
+/// Timeout for the first HTTP/2 request. Some clients connect before they have anything to send.
 pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A client that is silent for this long gets an HTTP/2 ping.
+/// How long a client can be idle before it's sent an HTTP/2 ping.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time to answer a ping, and to read when the socket is full. It is long, because a caller that
-/// hangs may use an old route when it wakes up. So it must count as connected.
+/// Timeout for ping responses and blocked writes.
+///
+/// This is deliberately long. A stalled caller may resume with a stale route, so it has to keep
+/// counting as connected.
 pub(crate) const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(145);
 
-/// TCP keepalive detects hosts that disappeared before their first request. Pings begin after it.
+/// Idle time before TCP keepalive probes start. These detect hosts that vanish before their first
+/// request, when HTTP/2 pings aren't yet active.
 pub(crate) const TCP_KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 
-/// Maximum number of streams of a connection. It is high, because a proxy may multiplex many
+/// Maximum number of concurrent streams per connection. Set high because a proxy may multiplex many
 /// callers.
 pub(crate) const STREAMS_MAX: u32 = 4_096;
 
-/// Maximum number of streams of an xDS connection. A client needs one stream, or one for each type
-/// of resources.
+/// Maximum number of concurrent streams per xDS connection. A client needs at most one per resource
+/// type.
 pub(crate) const XDS_STREAMS_MAX: u32 = 100;
 
-/// Request data that has arrived and is not read yet. h2 closes a connection that has more small
-/// frames waiting than one for each 512 bytes of this. A burst of 1,000 requests needs 1 MiB.
+/// The HTTP/2 connection window, which bounds unread request data.
+///
+/// h2 allows one queued small frame per 512 bytes of window and closes connections that exceed
+/// that. A burst of 1,000 requests needs 1 MiB.
 pub(crate) const RECEIVE_WINDOW_BYTES: u32 = 1 << 20;
 
-/// Small messages that wait to be sent on a stream. A large one is added as a whole.
+/// Per-stream send buffer size. A single large message can exceed it, because messages are buffered
+/// whole.
 pub(crate) const SEND_BUFFER_BYTES: usize = 64 << 10;
 
-/// A client with more bytes of unsent responses is slow. That matters under memory pressure only.
+/// Unsent response bytes above which a client is considered slow. Only enforced under memory
+/// pressure.
 pub(crate) const UNSENT_BYTES_MAX: usize = 1 << 20;
 
-/// Time that a slow client has to catch up at critical memory pressure.
+/// How long a slow client has to catch up before it's disconnected under critical memory pressure.
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-// === One request ===
+// === Per-request limits ===
 
-/// Maximum number of headers of a request. A limit on bytes is not enough, because an HTTP/2 client
-/// can repeat a header with one byte.
+/// Maximum number of request headers. A size limit isn't enough, because HPACK can repeat a header
+/// with a single byte.
 pub(crate) const HEADERS_MAX: usize = 64;
 
-/// Maximum size of a message of a client: 10,000 leases with the longest names.
+/// Maximum size of a client message, enough for 10,000 leases with maximum-length names.
 pub(crate) const REQUEST_BYTES_MAX: usize = 4 << 20;
 
-/// Maximum size of a unary request that only reads. The largest has 64 names.
+/// Maximum size of a read-only unary request. The largest valid request contains 64 names.
 pub(crate) const READ_REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// Maximum size of the body of an HTTP request. The largest has 64 services with their groups.
+/// Maximum size of an HTTP request body. The largest valid body lists 64 services and their groups.
 pub(crate) const JSON_REQUEST_BYTES_MAX: usize = 64 << 10;
-/// Maximum memory of the fields of a decoded message, without their texts.
+/// Maximum in-memory size of a decoded message, excluding string contents.
 pub(crate) const DECODED_BYTES_MAX: usize = 8 << 20;
 
-/// Maximum size of a DNS query. Compressed names can point to each other, so the time to decode a
-/// query grows faster than its size.
+/// Maximum size of a DNS query. Compression pointers can be chained, which makes decoding time
+/// superlinear in the size.
 pub(crate) const DNS_QUERY_BYTES_MAX: usize = 1_232;
 
-/// Time in which a unary request must arrive completely.
+/// Timeout for receiving the complete body of a unary request.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-// === One identity ===
+// === Per-identity limits ===
 
-/// A unary request has the weight 1, plus 1 for each multiple of this size.
+/// A unary request's weight is 1, plus 1 for each multiple of this size.
 pub(crate) const BYTES_PER_WEIGHT: usize = 512;
 
-/// The highest weight of one request, so that a large one fits beside others.
+/// Cap on a single request's weight, so that a large request leaves room for others.
 pub(crate) const WEIGHT_MAX: usize = 1_024;
 
-/// Weight of the unary requests in progress, including those that wait.
+/// Maximum total weight of in-flight unary requests, including queued ones.
 pub(crate) const REQUESTS_MAX: usize = 8_192;
 
-/// Weight of the changes and long reads that run at once. They use queues that all identities
-/// share. A higher maximum would hardly raise the number of registrations per second.
+/// Maximum total weight of concurrently running changes and long reads.
+///
+/// These use queues shared by all identities. A higher limit would barely improve registration
+/// throughput.
 pub(crate) const RUNNING_MAX: usize = 64;
 
-/// What a long read takes of [`RUNNING_MAX`].
+/// The weight that a long read counts toward [`RUNNING_MAX`].
 pub(crate) const LONG_READ_WEIGHT: usize = 16;
 
-/// Memory of a subscription: a watched service, or the name of an xDS resource.
+/// Estimated memory per subscription, meaning a watched service or an xDS resource name.
 pub(crate) const SUBSCRIPTION_BYTES: usize = 1 << 10;
 
-/// The subscriptions that a stream counts as, for its own memory.
+/// The base cost of a stream, in subscriptions.
 pub(crate) const STREAM_SUBSCRIPTIONS: usize = 8;
 
-/// The subscriptions that a stream of acks or of events counts as. Each round of it asks all
-/// replicas.
+/// The cost of an ack or event stream, in subscriptions. These are expensive because they
+/// repeatedly query every replica.
 pub(crate) const ACKS_SUBSCRIPTIONS: usize = 64;
 
-/// Streams that collect acks at once. A collection has a list of all callers in memory.
+/// Maximum number of concurrent ack collections, each of which holds a list of all callers in
+/// memory.
 pub(crate) const ACK_COLLECTIONS_MAX: usize = 32;
 
-/// Leases on all keepalive streams. Each instance may have some old streams beside its new one.
+/// Maximum number of leases across all keepalive streams. Leaves room for stale streams that linger
+/// after an instance reconnects.
 pub(crate) const LEASES_MAX: usize = 3 * INSTANCES_MAX;
 
-/// Tasks in Tokio's run queue. With fewer, each write to a connection has fewer responses.
+/// Maximum number of tasks in Tokio's run queue. A lower limit would batch fewer responses into
+/// each socket write.
 pub(crate) const RUNNABLE_TASKS_MAX: usize = 64;
 
-/// The subscriptions of one identity get half of the memory, and at most 1 GiB.
+/// Returns the per-identity subscription limit, sized to half the memory limit and at most 1 GiB.
 pub(crate) fn subscriptions_max(memory_limit: Option<usize>) -> usize {
     (memory_limit.unwrap_or(usize::MAX) / 2).min(1 << 30) / SUBSCRIPTION_BYTES
 }
 
-// === Memory of the process, in percent of its limit ===
+// === Memory pressure thresholds, as a percentage of the memory limit ===
 
 pub(crate) const HIGH_PRESSURE_PERCENT: usize = 80;
 pub(crate) const CRITICAL_PRESSURE_PERCENT: usize = 90;
 
-/// High pressure ends below this. The gap keeps the alarm from coming and going with each caller.
+/// The threshold below which pressure returns to normal. The hysteresis keeps the alarm from
+/// flapping.
 pub(crate) const NORMAL_PRESSURE_PERCENT: usize = 75;
 
-/// How often the memory is read, and how often a paused response looks at the result.
+/// How often memory use is sampled, and how often paused responses recheck the pressure.
 pub(crate) const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
@@ -193,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replica_keeps_files_for_itself_and_connections_for_operators() {
+    fn reserves_file_descriptors_and_operator_connections() {
         assert_eq!([100, 1_024].map(connections_max), [50, 768]);
         assert!(connections_max(u64::MAX) <= tokio::sync::Semaphore::MAX_PERMITS);
         assert_eq!([48, 10_000].map(tenant_connections_max), [36, 9_488]);

@@ -1,8 +1,8 @@
-//! The overload manager: reads the memory of the process, and publishes the [`MemoryPressure`].
+//! The overload manager, which samples the process's memory use and publishes a [`MemoryPressure`].
 //!
-//! Under pressure the replica stops to grow and keeps its callers. To close their connections would
-//! not help: they come back at once. Others act on the pressure too: `response_body`,
-//! `net::connection_limit` and `net::slow_clients`.
+//! Under pressure, the replica rejects new callers but keeps existing ones, which would only
+//! reconnect immediately if dropped. `response_body`, `net::connection_limit` and
+//! `net::slow_clients` also react to the pressure level.
 
 use std::fs::read_to_string;
 use std::path::Path;
@@ -22,8 +22,9 @@ use crate::net::admission::methods::{Kind, Method};
 use crate::net::admission::pressure_level::MemoryPressure;
 use crate::net::admission::rejection::AdmissionError;
 
-/// Keeps the pressure up to date. Returns at once without a memory limit, and on systems other
-/// than Linux.
+/// Periodically updates the pressure level.
+///
+/// Returns immediately if there is no memory limit or the system isn't Linux.
 pub(crate) async fn watch_memory(admission: Arc<Admission>) {
     let Some(limit) = admission.memory_limit else {
         return;
@@ -37,8 +38,8 @@ pub(crate) async fn watch_memory(admission: Arc<Admission>) {
     loop {
         sleep(MEMORY_CHECK_INTERVAL).await;
 
-        // `RssAnon` leaves out the pages of files, which the system can drop. The read fails while
-        // the process has no free file descriptor.
+        // `RssAnon` excludes file-backed pages, which the kernel can reclaim. The read can fail
+        // temporarily if the process runs out of file descriptors.
         let Some(used) = read_size(status, "RssAnon:") else {
             continue;
         };
@@ -56,10 +57,10 @@ pub(crate) async fn watch_memory(admission: Arc<Admission>) {
             warn!(
                 used_mib,
                 limit_mib,
-                "memory is almost used up, so new callers are refused; give the replica more memory"
+                "memory use is near the limit; rejecting new callers. Give the replica more memory"
             );
         } else if now == MemoryPressure::Normal {
-            info!(used_mib, limit_mib, "new callers are accepted again");
+            info!(used_mib, limit_mib, "memory use is back to normal; accepting new callers");
         }
     }
 }
@@ -75,8 +76,10 @@ fn pressure_at(percent: usize, before: MemoryPressure) -> MemoryPressure {
     }
 }
 
-/// Refuses new watch and xDS streams under memory pressure. An open stream may add services: to
-/// refuse one would end the stream, and with it the old subscriptions.
+/// Rejects new watch and xDS streams under memory pressure.
+///
+/// Existing streams may still add services, because rejecting a subscription would terminate the
+/// stream and all of its other subscriptions.
 pub(super) fn shed_new_callers(
     connection: &Connection,
     method: &Method,
@@ -91,17 +94,18 @@ pub(super) fn shed_new_callers(
     }
 
     connection.record_shed(protocol);
-    // An xDS client would keep the connection, and try only this replica again. So it is made to
-    // leave, unless the connection has had a subscription before.
+    // An xDS client would keep retrying on the same connection. Close it to force a failover,
+    // unless a subscription was already admitted on it.
     if matches!(protocol, Protocol::Xds) && connection.subscribed.get().is_none() {
         connection.client.shutdown.cancel();
     }
     Err(AdmissionError::Overload.into())
 }
 
-/// The memory of the machine in bytes, or the lowest limit of the cgroups of this process.
+/// Returns the machine's total memory or the process's lowest cgroup limit, whichever is smaller,
+/// in bytes.
 ///
-/// The crate `sysinfo` reads these files only from Rust 1.95.
+/// The `sysinfo` crate can do this too, but only in versions that require Rust 1.95.
 pub(crate) fn system_limit(root: &Path) -> Option<usize> {
     let mut lowest = read_size(&root.join("proc/meminfo"), "MemTotal:")?;
 
@@ -115,7 +119,7 @@ pub(crate) fn system_limit(root: &Path) -> Option<usize> {
 
         for cgroup in Path::new(cgroup.trim_start_matches('/')).ancestors() {
             let text = read_to_string(root.join(mount).join(cgroup).join(file));
-            // Without a limit, the file is missing or has the word `max`.
+            // If the cgroup is unlimited, the file is missing or contains `max`.
             let limit = text.ok().and_then(|text| text.trim().parse().ok());
             lowest = lowest.min(limit.unwrap_or(lowest));
         }
@@ -124,7 +128,7 @@ pub(crate) fn system_limit(root: &Path) -> Option<usize> {
     Some(lowest)
 }
 
-/// The bytes of a line such as `MemTotal: 2048 kB`.
+/// Reads a line such as `MemTotal: 2048 kB` from `file` and returns its value in bytes.
 pub(crate) fn read_size(file: &Path, key: &str) -> Option<usize> {
     let text = read_to_string(file).ok()?;
     let value = text.lines().find_map(|line| line.strip_prefix(key))?;
@@ -139,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pressure_ends_at_less_memory_than_it_begins() {
+    fn pressure_has_hysteresis() {
         use MemoryPressure::{Critical, High, Normal};
         let mut pressure = Normal;
         let pressures = [79, 80, 90, 89, 75, 74, 79].map(|percent| {

@@ -1,5 +1,6 @@
-//! Finds the method of a request, which decides how the request is admitted. A request without a
-//! method is refused. `api/methods.rs` has the table of all methods.
+//! Matches each request to a method, which determines how it's admitted.
+//!
+//! Requests that match no method are rejected. The method table is in `api/methods.rs`.
 
 use self::Api::{Get, Grpc, Post};
 use self::Kind::Keepalive;
@@ -11,46 +12,47 @@ use crate::net::admission::rejection::AdmissionError;
 #[derive(Debug)]
 pub(crate) struct Method {
     pub(crate) api: Api,
-    /// In an HTTP route, `{name}` stands for one segment, and `{*name}` for the rest.
+    /// In HTTP routes, `{name}` matches one segment and `{*name}` matches the rest of the path.
     pub(crate) path: &'static str,
     pub(crate) access: Access,
     pub(crate) kind: Kind,
-    /// What a user does to send it, for error messages.
+    /// The user-facing action to mention in permission errors, such as a CLI command.
     pub(crate) action: &'static str,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Api {
     Grpc,
-    /// HTTP GET or HEAD. It changes nothing.
+    /// A read-only HTTP GET or HEAD request.
     Get,
     Post,
     Put,
     Delete,
 }
 
-/// Decides the maximum size of a request, and what it takes of a quota.
+/// A method's cost class, which determines its request size limit and quota charge.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Kind {
-    /// A small unary request that is answered at once.
+    /// A small unary request that completes immediately.
     Lookup,
-    /// A small unary request that reads a large part of the registry, or asks other replicas.
+    /// A small unary request that scans much of the registry or queries other replicas.
     LongRead,
     /// A unary request that goes through Raft.
     Change,
-    /// A small request that waits for others: for the acks of all replicas, or for a scrape.
+    /// A small request that waits on other processes, such as for acks from all replicas or for a
+    /// scrape.
     Follow,
-    /// The stream on which a caller follows routes. Refused under memory pressure.
+    /// A stream that delivers route updates to a caller. Rejected under memory pressure.
     Subscription(Protocol),
     /// A stream or request that renews leases. Always admitted.
     Keepalive,
     /// Any other stream.
     Stream,
-    /// A request between replicas. Raft messages are larger than those of clients.
+    /// A request between replicas. Raft messages can exceed the size limit for clients.
     Peer,
 }
 
-/// The requests of each protocol.
+/// The method table for each protocol.
 #[derive(Debug, Default)]
 pub(crate) struct Methods {
     pub(crate) grpc: Vec<&'static Method>,
@@ -122,7 +124,7 @@ impl Methods {
 }
 
 impl Method {
-    /// The name of a gRPC method, or the path of an HTTP route.
+    /// Returns the gRPC method name or the HTTP route's path.
     pub(super) fn name(&self) -> &'static str {
         match self.api {
             Grpc => self.path.rsplit('/').next().unwrap_or_default(),
@@ -130,13 +132,15 @@ impl Method {
         }
     }
 
-    /// Whether this is a change by an operator or deploy job, as opposed to a registration.
+    /// Returns whether this is a change made by an operator or deploy job, as opposed to a
+    /// registration.
     pub(super) fn is_operator_change(&self) -> bool {
         self.kind == Kind::Change && matches!(self.access, Deploy | Operate)
     }
 
-    /// Whether memory pressure never delays it. Without TLS, only the method tells that a client is
-    /// an operator or a replica.
+    /// Returns whether responses are exempt from throttling under memory pressure.
+    ///
+    /// Without TLS, the method is the only sign that a client is an operator or a replica.
     pub(super) fn is_essential(&self) -> bool {
         self.kind == Keepalive
             || matches!(

@@ -1,10 +1,10 @@
-//! How near this replica is to its memory limit. The overload manager sets it.
+//! Memory pressure levels, which indicate how close the replica is to its memory limit.
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum MemoryPressure {
     Normal,
-    /// New callers are refused. Responses to clients that read slowly wait.
+    /// New callers are rejected, and responses to slow clients are paused.
     High,
-    /// Clients that read slowly also lose their connections.
+    /// Like `High`, but slow clients are also disconnected.
     Critical,
 }

@@ -1,4 +1,6 @@
-//! What all connections of one identity may use of a replica. More connections do not raise it.
+//! Per-identity resource quotas.
+//!
+//! All of an identity's connections to a replica share one quota, so opening more doesn't raise it.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -20,11 +22,13 @@ use crate::net::admission::limits::{
 };
 use crate::net::admission::rejection::AdmissionError;
 
-/// The quota of one tenant. A request that would exceed the maximum of a [`Resource`] is refused. A
-/// request that finds one of the semaphores empty waits.
+/// A tenant's quota.
+///
+/// Requests that would exceed a [`Resource`] limit are rejected, whereas the semaphores make
+/// requests wait.
 #[derive(Debug)]
 pub(crate) struct Quota {
-    /// The amount in use of each resource, indexed by [`Resource`].
+    /// Current usage, indexed by [`Resource`].
     used: [AtomicUsize; 3],
     subscriptions_max: usize,
     running: Semaphore,
@@ -39,10 +43,10 @@ pub(crate) enum Resource {
     Leases,
 }
 
-/// An amount of a resource, until it is dropped.
+/// A reservation against a quota, released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    /// `None`: the client has no quota.
+    /// `None` if the client is exempt from quotas.
     quota: Option<Arc<Quota>>,
     resource: Resource,
     amount: usize,
@@ -58,25 +62,28 @@ pub(super) struct Quotas {
 #[derive(Debug, Eq, Hash, PartialEq)]
 enum Tenant {
     Identity(Identity),
-    /// Clients over TLS without a certificate.
+    /// Clients without a certificate, grouped by IP address.
     Host(IpAddr),
 }
 
 impl Quota {
-    /// The permits for a stream of acks. `None`: the client of the request has no quota.
+    /// Returns the semaphore that limits the client's concurrent ack collections, or `None` if it's
+    /// exempt from quotas.
     pub(crate) fn ack_collections(request: &Extensions) -> Option<Arc<Semaphore>> {
         Some(Arc::clone(&request.get::<Arc<Quota>>()?.ack_collections))
     }
 
-    /// Waits until a change or a long read of this weight may run.
+    /// Waits for capacity to run a change or long read of the given weight.
     pub(super) async fn wait_to_run(&self, weight: usize) -> Option<SemaphorePermit<'_>> {
         let weight = weight.min(RUNNING_MAX) as u32;
         // Acquiring fails only if the semaphore is closed.
         self.running.acquire_many(weight).await.ok()
     }
 
-    /// Runs a task of this identity. Tokio runs tasks in the order in which they were woken.
-    /// Without a limit, a keepalive of another identity would wait for thousands of streams.
+    /// Runs `task`, limiting how many of this identity's tasks are runnable at a time.
+    ///
+    /// Tokio runs tasks in the order they were woken, so without a limit, one identity's keepalive
+    /// could queue behind thousands of another's streams.
     pub(crate) async fn run_task<F: Future>(&self, task: F) -> F::Output {
         let mut task = pin!(task);
         let mut runnable = PollSemaphore::new(Arc::clone(&self.runnable));
@@ -85,7 +92,8 @@ impl Quota {
             if let Some(_permit) = permit.take() {
                 return task.as_mut().poll(context);
             }
-            // The task keeps the permit while it goes through the run queue once more.
+            // Yield while holding the permit, so that it accounts for the task's time in the run
+            // queue.
             permit = Some(ready!(runnable.poll_acquire(context)));
             context.waker().wake_by_ref();
             Poll::Pending
@@ -115,7 +123,8 @@ impl Quota {
 }
 
 impl Permit {
-    /// An empty permit for the stream of a request, from the quota of its client.
+    /// Creates an empty permit against the requesting client's quota, for a stream to resize as
+    /// needed.
     pub(crate) fn for_stream(request: &Extensions, resource: Resource) -> Permit {
         Permit {
             quota: request.get().cloned(),
@@ -137,7 +146,8 @@ impl Permit {
         })
     }
 
-    /// Changes the amount. A smaller amount is never refused.
+    /// Changes the reserved amount. Growing fails if it would exceed the quota, while shrinking
+    /// always succeeds.
     pub(crate) fn resize(&mut self, amount: usize) -> Result<(), AdmissionError> {
         match &self.quota {
             Some(quota) if amount > self.amount => {
@@ -169,7 +179,7 @@ impl Quotas {
         }
     }
 
-    /// Returns the quota that all connections of this client share. `None`: it is no tenant.
+    /// Returns the quota shared by all of the client's connections, or `None` if it isn't a tenant.
     pub(super) fn for_client(&self, client: &ClientConnection) -> Option<Arc<Quota>> {
         if !client.is_tenant() {
             return None;
@@ -179,7 +189,7 @@ impl Quotas {
             None => Tenant::Host(client.address.ip()),
         };
 
-        // Quotas without a connection are removed only when the map would have to grow.
+        // Amortize cleanup by pruning unused quotas only when the map is about to grow.
         let mut by_tenant = self.by_tenant.lock();
         if by_tenant.len() == by_tenant.capacity() {
             by_tenant.retain(|_, quota| quota.strong_count() > 0);
@@ -210,7 +220,7 @@ mod tests {
     use crate::auth::access::Subject;
     use crate::net::admission::limits::LONG_READ_WEIGHT;
 
-    /// The quota of a new connection.
+    /// Returns the quota for a new connection with the given role.
     fn connect(quotas: &Quotas, role: Role) -> Option<Arc<Quota>> {
         let mut client = ClientConnection::plaintext(([127, 0, 0, 1], 1).into());
         client.certificate = Some(Certificate {
@@ -252,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn long_read_does_not_wait_for_the_many_connections_of_another_identity() {
+    fn long_reads_are_isolated_between_identities() {
         let quotas = Quotas::new(10);
         let connections: Vec<_> = (0..1_000).map(|_| service(&quotas, "cart")).collect();
         let running: Vec<_> = connections
@@ -265,7 +275,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn task_does_not_wait_for_all_tasks_of_another_identity() {
+    async fn busy_identity_does_not_starve_other_tasks() {
         const TASKS: usize = 100 * RUNNABLE_TASKS_MAX;
         let (quotas, done) = (Quotas::new(10), Arc::new(AtomicUsize::new(0)));
         let mut tasks = JoinSet::new();

@@ -1,4 +1,5 @@
-//! Why a request is refused or a connection is closed, and the metric `trimtab_rejections_total`.
+//! Reasons for rejecting requests and closing connections, as counted by
+//! `trimtab_rejections_total`.
 
 use http::HeaderMap;
 use prometheus_client::metrics::counter::Counter;
@@ -9,60 +10,60 @@ use tonic::{Code, Status};
 use crate::errors::{PUSHBACK, with_pushback};
 use crate::net::admission::limits::{HEADERS_MAX, REQUEST_TIMEOUT};
 
-/// The trailer with the reason of a [`AdmissionError`].
+/// The trailer that carries an [`AdmissionError`]'s reason code.
 const REASON: &str = "trimtab-rejection-reason";
 
-/// Why a request is refused.
+/// The reason that a request was rejected.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum AdmissionError {
-    // Without the path: a client can repeat a long one with a few bytes.
-    #[error("there is no such request")]
+    // Don't echo the path, because HPACK lets a client repeat a long one in just a few bytes.
+    #[error("unknown method or path")]
     UnknownMethod,
     #[error(
         "this replica is too old to support field {number} of {message}; upgrade the replicas, or \
          omit the newer option"
     )]
     UnknownField { message: &'static str, number: u32 },
-    /// Has the value of the header `Allow`.
-    #[error("this path takes only {0}")]
+    /// The path doesn't support the HTTP method. Contains the value for the `Allow` header.
+    #[error("method not allowed; this path only supports {0}")]
     WrongHttpMethod(&'static str),
-    #[error("the request has more than {HEADERS_MAX} headers")]
+    #[error("request exceeds the limit of {HEADERS_MAX} headers")]
     TooManyHeaders,
-    #[error("the request has more than {0} bytes")]
+    #[error("request exceeds the limit of {0} bytes")]
     TooLarge(usize),
-    #[error("the request has too many fields; send several smaller requests, or less metadata")]
+    #[error("request has too many fields; split it into smaller requests or send less metadata")]
     TooManyFields,
-    #[error("the request did not end within {REQUEST_TIMEOUT:?}; try again")]
+    #[error("timed out after {REQUEST_TIMEOUT:?} waiting for the request body; retry the request")]
     Incomplete,
-    #[error("this identity has too many requests in progress on the replica; try again")]
+    #[error("too many in-flight requests from this identity; retry later")]
     RequestQuota,
-    #[error("one identity has at most {0} subscriptions on this replica; use another replica")]
+    #[error("exceeded this replica's limit of {0} subscriptions per identity; try another replica")]
     SubscriptionQuota(usize),
-    #[error("one identity has at most {0} leases on this replica; close unused keepalive streams")]
+    #[error("exceeded this replica's limit of {0} leases per identity; close unused keepalive streams")]
     LeaseQuota(usize),
-    #[error("this replica is near its memory limit and accepts no new callers; use another one")]
+    #[error("this replica is near its memory limit and is rejecting new callers; try another replica")]
     Overload,
 }
 
-/// Why the replica closes a connection.
+/// The reason that the replica closed a connection.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum CloseReason {
-    /// It is new, and all permits are in use.
+    /// The connection limit had already been reached.
     Limit,
-    /// A new connection got its permit.
+    /// The connection was evicted to make room for a new one.
     Evicted,
     HandshakeEvicted,
     HandshakeFailed,
     NoRequest,
-    /// The client reads nothing, or answers no ping.
+    /// The client stopped reading or responding to pings.
     Unresponsive,
-    /// The client has too many unsent responses at critical memory pressure.
+    /// The client read responses too slowly while memory pressure was critical.
     Slow,
-    /// The certificate was revoked, has ended, or is no longer trusted.
+    /// The client's certificate was revoked, has expired or is no longer trusted.
     Certificate,
 }
 
-/// Counts refused requests and closed connections by reason. Clones share the counters.
+/// Counts rejected requests and closed connections by reason. Clones share the same counters.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RejectionMetrics(pub(crate) Family<[(&'static str, String); 1], Counter>);
 
@@ -101,14 +102,15 @@ impl From<AdmissionError> for Status {
 }
 
 impl RejectionMetrics {
-    /// Counts the gRPC status in these headers or trailers, if it is a refusal.
+    /// Counts the gRPC status in these headers or trailers if it's a rejection.
     pub(super) fn count_grpc(&self, headers: &HeaderMap) {
         if let Some(code) = headers.get(Status::GRPC_STATUS) {
             self.count_status(Code::from_bytes(code.as_bytes()), headers);
         }
     }
 
-    /// Also counts the refusals of the services behind the layers, which have no [`REASON`].
+    /// Counts a status if it's a rejection. Rejections from handlers carry no [`REASON`], so theirs
+    /// is inferred from the code.
     pub(super) fn count_status(&self, code: Code, metadata: &HeaderMap) {
         if code == Code::Ok {
             return;

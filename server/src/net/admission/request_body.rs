@@ -1,7 +1,8 @@
-//! The layer that reads a whole unary request, within limits of size and time.
+//! Middleware that buffers unary request bodies, enforcing a size limit and a timeout.
 //!
-//! tonic decodes the message and then waits for the end of the stream. A client could keep
-//! thousands of decoded messages in memory that way, each up to 200 times as large as its bytes.
+//! tonic decodes a message before waiting for the end of the stream. By leaving streams open, a
+//! client could otherwise pin thousands of decoded messages in memory, each up to 200 times its
+//! encoded size.
 
 use std::mem;
 use std::task::{Context, Poll};
@@ -26,7 +27,8 @@ use crate::net::admission::methods::{Api, Kind, Method};
 use crate::net::admission::rejection::AdmissionError;
 use crate::net::admission::unknown_fields;
 
-/// The shape of any unary request. It allows 8,192 fields, and the largest valid request has 1,000.
+/// A generic shape for unary requests. It allows 8,192 fields, while valid requests have at most
+/// 1,000.
 static REQUEST: Shape = Shape {
     field_bytes: 1_024,
     nested: &[],
@@ -49,7 +51,7 @@ where
     }
 
     fn call(&mut self, call: ClassifiedRequest<B>) -> Self::Future {
-        // Only this instance of the service is known to be ready.
+        // Take the service that was driven to readiness, since the clone may not be ready.
         let clone = self.0.clone();
         let mut inner = mem::replace(&mut self.0, clone);
 
@@ -82,7 +84,7 @@ where
             read(body, READ_REQUEST_BYTES_MAX).await?
         }
         (Api::Grpc, Kind::Change) => read(body, REQUEST_BYTES_MAX).await?,
-        // The decoder of the stream limits each message.
+        // Streams aren't buffered. Their decoders limit the size of each message instead.
         (Api::Grpc, Kind::Subscription(_) | Kind::Keepalive | Kind::Stream | Kind::Peer) => {
             return Ok(Body::new(body));
         }
@@ -98,7 +100,7 @@ where
     Ok(Body::new(Full::new(received)))
 }
 
-/// Returns the message of a request, in its gRPC frame.
+/// Reads and validates a unary gRPC body, returning the message with its frame header.
 async fn read<B>(body: B, bytes_max: usize) -> Result<Bytes, Status>
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin,
@@ -119,7 +121,8 @@ fn uncompressed_message(frame: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Reads a body of at most `header_bytes + bytes_max`. `check` gets all bytes so far after each part.
+/// Buffers a body of up to `header_bytes + bytes_max` bytes, calling `check` on the accumulated
+/// data after each frame.
 async fn read_all<B>(
     mut body: B,
     bytes_max: usize,
@@ -150,7 +153,7 @@ where
 fn check_one_message(received: &[u8]) -> Result<(), Status> {
     match received.split_first_chunk::<FRAME_HEADER_BYTES>() {
         Some(([_, length @ ..], rest)) if rest.len() > u32::from_be_bytes(*length) as usize => Err(
-            Status::invalid_argument("the request has more than one message"),
+            Status::invalid_argument("unary request contains more than one message"),
         ),
         _ => Ok(()),
     }
@@ -165,7 +168,7 @@ mod tests {
 
     use super::*;
 
-    /// A gRPC frame with this number of empty fields.
+    /// Builds a gRPC frame with the given number of empty fields.
     fn frame(fields: usize) -> Vec<u8> {
         let length = u32::try_from(2 * fields).expect("small").to_be_bytes();
         [&[0][..], &length, &b"\x0a\x00".repeat(fields)].concat()
@@ -179,7 +182,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn request_must_be_one_small_message_and_end() {
+    async fn rejects_incomplete_oversized_and_multi_message_requests() {
         assert_eq!(code(frame(5), true, 10).await, Code::Ok);
         assert_eq!(code(frame(5), false, 10).await, Code::Unavailable);
         assert_eq!(code(frame(5), true, 9).await, Code::OutOfRange);
@@ -188,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_with_too_many_fields_is_refused_before_it_is_decoded() {
+    async fn rejects_too_many_fields_before_decoding() {
         assert_eq!(code(frame(1_000), true, 1 << 20).await, Code::Ok);
         let rejected = code(frame(10_000), true, 1 << 20).await;
         assert_eq!(rejected, Code::ResourceExhausted);

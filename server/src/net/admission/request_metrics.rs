@@ -1,4 +1,4 @@
-//! Counts requests by method and code, with the time until the head of their response.
+//! Request count and latency metrics. Latency is measured up to the response headers.
 
 use std::fmt::{self, Write as _};
 use std::time::Duration;
@@ -30,7 +30,7 @@ struct CountLabels {
     code: CodeLabel,
 }
 
-/// The HTTP method, which is empty for gRPC, and the path.
+/// The HTTP method (empty for gRPC) and the path.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 struct MethodLabel(&'static str, &'static str);
 
@@ -66,9 +66,10 @@ impl RequestMetrics {
     }
 
     pub(crate) fn register(&self, registry: &mut Registry) {
-        let help = "Requests by method and gRPC code. A stream counts when it begins";
+        let help = "Total number of requests, by method and gRPC status code. Streams are counted when \
+             they open";
         registry.register("requests", help, self.counts.clone());
-        let help = "Time until the response to a request begins";
+        let help = "Time from receiving a request to sending its response headers";
         registry.register("request_duration_seconds", help, self.durations.clone());
     }
 }

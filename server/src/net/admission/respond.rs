@@ -1,4 +1,5 @@
-//! The outermost layer: finds the method of a request, opens its span, and always responds.
+//! The outermost admission layer, which classifies and traces requests and converts errors into
+//! responses.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
@@ -24,13 +25,13 @@ use crate::net::admission::methods::{Method, Methods};
 use crate::net::admission::rejection::AdmissionError;
 use crate::net::admission::response_body::{ResponseBody, StreamSpan};
 
-/// The requests that a port serves.
+/// The protocols that a port serves.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Protocols {
     Grpc,
     Http,
     Eureka,
-    /// The content type of a request decides.
+    /// Both gRPC and HTTP, distinguished by each request's content type.
     Both,
 }
 
@@ -68,7 +69,7 @@ where
     type Future = Instrumented<ResponseFuture<S::Future>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        // The layers refuse requests, not readiness.
+        // The inner layers only return errors from `call`, never from `poll_ready`.
         self.inner.poll_ready(context).map(|_| Ok(()))
     }
 
@@ -98,7 +99,7 @@ where
             client = client.name_and_address(),
         );
 
-        // A proxy may send requests of the HTTP API for its users.
+        // A proxy may call the HTTP API on behalf of its users.
         let is_http_api = !is_grpc && !matches!(self.protocols, Protocols::Eureka);
         let user = if is_http_api {
             client.user(request.headers())
@@ -139,7 +140,7 @@ impl<F: Future<Output = Result<Response<Body>, Status>> + Unpin> Future for Resp
             Err(status) => HttpError::from(status).into_response().map(Body::new),
         };
 
-        // An error of either protocol has its status as an extension.
+        // Both gRPC and HTTP error responses carry their `Status` as an extension.
         let error = response.extensions().get::<Status>();
         let Connection {
             admission, client, ..
@@ -198,7 +199,7 @@ mod tests {
     };
 
     #[test]
-    fn request_with_many_headers_or_an_unknown_path_is_refused() {
+    fn rejects_excess_headers_and_unknown_paths() {
         let rejection = |path: &str, headers: usize| {
             let request = (0..headers).fold(Request::get(path), |request, number| {
                 request.header(format!("x-{number}"), "1")

@@ -1,5 +1,6 @@
-//! The body of a response: counts its unsent bytes, and pauses for a slow client under memory
-//! pressure. A paused caller later skips to the newest view.
+//! A response body that tracks unsent bytes and pauses slow clients under memory pressure.
+//!
+//! When a paused caller resumes, it skips ahead to the latest view.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::net::admission::methods::Kind;
 pub(crate) struct ResponseBody {
     body: Body,
     connection: Arc<Connection>,
-    /// An essential response is neither counted nor paused.
+    /// Essential responses are never paused and don't count toward unsent bytes.
     is_essential: bool,
     pause: Option<Pin<Box<Sleep>>>,
     span: Option<StreamSpan>,
@@ -139,7 +140,7 @@ mod tests {
     use crate::net::admission::pressure_level::MemoryPressure;
 
     #[tokio::test(start_paused = true)]
-    async fn response_to_a_slow_client_waits_only_under_memory_pressure() {
+    async fn slow_client_is_paused_only_under_memory_pressure() {
         let admission = Arc::new(Admission::new(None, Arc::default(), Methods::default()));
         let pressure = admission.pressure.clone();
         pressure.send_replace(MemoryPressure::Normal);
@@ -149,7 +150,7 @@ mod tests {
             let body = Body::new(Full::new(Bytes::from(vec![0; UNSENT_BYTES_MAX + 1])));
             ResponseBody::new(body, Arc::clone(&connection), is_essential)
         };
-        let unread = [(); 2].map(|()| respond(false).frame().now_or_never().expect("at once"));
+        let unread = [(); 2].map(|()| respond(false).frame().now_or_never().expect("frame should be ready"));
         pressure.send_replace(MemoryPressure::High);
         let mut paused = respond(false);
         assert!(paused.frame().now_or_never().is_none());

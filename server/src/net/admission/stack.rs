@@ -1,4 +1,4 @@
-//! The layers that each request passes, in their order. gRPC, xDS and HTTP use the same stack.
+//! The admission middleware stack shared by gRPC, xDS, Eureka and the HTTP API.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::net::admission::respond::{Protocols, Respond};
 use crate::net::admission::response_body::ResponseBody;
 use crate::net::admission::throttle_identity::ThrottleIdentity;
 
-/// The service for the requests of one connection.
+/// Builds the service that handles a connection's requests.
 pub(crate) fn stack(
     connection: Arc<Connection>,
     protocols: Protocols,
@@ -34,19 +34,18 @@ pub(crate) fn stack(
 + Sync
 + 'static {
     ServiceBuilder::new()
-        // Finds the method and opens the span. Turns errors into responses, and counts requests.
+        // Classifies, traces and counts requests, and converts errors into responses.
         .layer_fn(|inner| Respond::new(inner, Arc::clone(&connection), protocols))
-        // Nothing is read for a client that may not send the request.
+        // Authorize first, so that unauthorized request bodies are never read.
         .layer_fn(|inner| Filter::new(inner, authorize))
         .layer_fn(|inner| Filter::new(inner, shed_new_callers))
-        // The body is read before the quota is charged, because the weight of a request depends on
-        // its size.
+        // Read the body before charging the quota, because a request's weight depends on its size.
         .layer_fn(LimitBody)
         .layer_fn(ThrottleIdentity)
         .service(routes)
 }
 
-/// Checks that the role of a client allows its request.
+/// Checks that the client's role has permission to call `method`.
 fn authorize(_: &Connection, method: &Method, extensions: &http::Extensions) -> Result<(), Status> {
     let client = ClientConnection::from_extensions(extensions)?;
     client.require(method.access, method.name(), method.action)

@@ -1,4 +1,4 @@
-//! The layer that charges each request of a tenant to the [`Quota`] of its identity.
+//! Middleware that charges each tenant's requests to its [`Quota`].
 
 use std::convert::Infallible;
 use std::mem;
@@ -42,8 +42,8 @@ where
     }
 
     fn call(&mut self, call: ClassifiedRequest<Body>) -> Self::Future {
-        // A probe is not charged. It has no certificate, so it shares a quota with other clients on
-        // its host, and these must not make it fail.
+        // Exempt probes. They have no certificate, so they would share a quota with other clients
+        // on the same host, which could exhaust it.
         let quota = if call.method.access == Access::Probe {
             None
         } else {
@@ -53,7 +53,7 @@ where
             return Either::Left(self.0.call(call.request).map_err(never as fn(_) -> _));
         };
 
-        // Only this instance of the service is known to be ready.
+        // Take the service that was driven to readiness, since the clone may not be ready.
         let clone = self.0.clone();
         let inner = mem::replace(&mut self.0, clone);
         let response = throttle(inner, quota, call.method.kind, call.request);
@@ -70,7 +70,7 @@ async fn throttle<S>(
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
 {
-    // A unary request is charged until it is answered, and a stream until it ends.
+    // Unary requests hold their permit until the response is ready, and streams until they close.
     let subscriptions = match kind {
         Kind::Lookup | Kind::LongRead | Kind::Change | Kind::Peer => {
             let bytes = request.body().size_hint().lower() as usize;
@@ -90,7 +90,7 @@ where
     };
     let permit = Permit::acquire(&quota, Resource::Subscriptions, subscriptions)?;
 
-    // The stream takes more permits for its subscriptions or leases.
+    // Pass the quota to the handler so that it can charge for the stream's subscriptions or leases.
     request.extensions_mut().insert(quota);
     let Ok(response) = inner.call(request).await;
     Ok(response.map(|body| {

@@ -26,13 +26,14 @@ struct Schema {
     fields: HashMap<String, Vec<FieldDescriptorProto>>,
 }
 
-/// Checks that this release knows every field, at any depth, of a request to the gRPC `path`.
+/// Checks that a request to the gRPC `path` contains no unknown fields at any depth.
 ///
 /// # Errors
-/// UNIMPLEMENTED for an unknown field, or INVALID_ARGUMENT if the request is malformed.
+///
+/// Returns `UNIMPLEMENTED` for an unknown field, or `INVALID_ARGUMENT` if the request is malformed.
 pub(super) fn check(path: &str, request: &[u8]) -> Result<(), Status> {
-    let no_descriptor = || Status::internal(format!("a descriptor is missing for {path}"));
-    let malformed = || Status::invalid_argument("the request cannot be decoded");
+    let no_descriptor = || Status::internal(format!("missing protobuf descriptor for {path}"));
+    let malformed = || Status::invalid_argument("failed to decode request");
 
     let request_type = SCHEMA.requests.get(path).ok_or_else(no_descriptor)?;
     let mut pending = vec![(request_type.as_str(), request)];

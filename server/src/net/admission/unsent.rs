@@ -1,4 +1,4 @@
-//! Counts the bytes of responses that wait until the client of a connection reads them.
+//! Tracks how many response bytes are waiting to be sent on a connection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,11 +7,11 @@ use bytes::Bytes;
 
 use crate::net::admission::limits::UNSENT_BYTES_MAX;
 
-/// Smaller frames are not counted, which saves an allocation. The send buffer bounds them.
+/// Frames below this size aren't tracked, which saves an allocation. The send buffer already bounds
+/// their total.
 const COUNTED_BYTES_MIN: usize = 1 << 10;
 
-/// The number of unsent bytes of one connection. A view that many connections share counts for each
-/// of them.
+/// A connection's unsent byte count. Buffers shared between connections count in full toward each.
 #[derive(Debug, Default)]
 pub(crate) struct UnsentBytes(Arc<AtomicUsize>);
 
@@ -25,7 +25,7 @@ impl UnsentBytes {
         self.0.load(Ordering::Relaxed) > UNSENT_BYTES_MAX
     }
 
-    /// Returns the same bytes. They count until they are dropped.
+    /// Wraps `bytes` so that they count as unsent until dropped.
     pub(crate) fn count(&self, bytes: Bytes) -> Bytes {
         if bytes.len() < COUNTED_BYTES_MIN {
             return bytes;

@@ -1,49 +1,49 @@
-//! The bytes of a connection up to its first request (pure).
+//! Detects a connection's first request and fixes up its `:authority` header.
 //!
-//! gRPC's C core (C++, Python, Ruby, PHP) can be configured with
-//! `ipv4:10.0.0.1:7080,10.0.0.2:7080`, and then sends this whole list as `:authority`. The HTTP/2
-//! library refuses a request with more than one port there. The authority is not used, so
-//! everything after the first address is overwritten. These clients write it as plain text in the
-//! first header block of a connection, and later blocks refer to it. The length does not change.
+//! Given a target such as `ipv4:10.0.0.1:7080,10.0.0.2:7080`, gRPC's C core (C++, Python, Ruby,
+//! PHP) sends the whole address list as `:authority`, and h2 rejects it for containing multiple
+//! ports. Trimtab doesn't use the authority, so the extra separators are overwritten in place. Only
+//! the first header block needs patching: these clients send the value there uncompressed, and
+//! later blocks refer back to it.
 
 use tokio::io::ReadBuf;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
 
-/// The type of an HTTP/2 frame that begins a request.
+/// The HTTP/2 frame type that starts a request.
 const HEADERS: u8 = 1;
 
-/// Default maximum size of an HTTP/2 frame. The head of an HTTP/1.1 request is not read further
-/// either.
+/// HTTP/2's default maximum frame size. Also limits how much of an HTTP/1.1 request head is
+/// scanned.
 const FRAME_BYTES_MAX: usize = 16 * 1024;
 
 /// First byte of a TLS connection.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// End of the head of an HTTP/1.1 request.
+/// Terminates an HTTP/1.1 request head.
 const EMPTY_LINE: &[u8] = b"\r\n\r\n";
 
-/// The header name in HPACK: a literal with its length.
+/// The `:authority` header name as a length-prefixed HPACK literal.
 const NAME: &[u8] = b"\x0a:authority";
 
-/// Bytes that were received and not passed to the server yet.
+/// Buffers a connection's initial bytes until they can be passed to the HTTP server.
 #[derive(Debug, Default)]
 pub(crate) struct Opening {
     bytes: Vec<u8>,
-    /// Number of `bytes` that may be passed on.
+    /// The length of the prefix of `bytes` that is ready to be read.
     ready: usize,
     progress: Progress,
 }
 
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) enum Progress {
-    /// Neither the HTTP/2 preface nor the head of an HTTP/1.1 request has arrived.
+    /// Waiting for the HTTP/2 preface or an HTTP/1.1 request head.
     #[default]
     Connected,
-    /// HTTP/2 without a request. The next frame begins at this offset of `bytes`.
+    /// Waiting for the first HTTP/2 request. Holds the offset of the next frame in `bytes`.
     Http2(usize),
-    /// A request has arrived.
+    /// A request has arrived or scanning has stopped, so all bytes pass through.
     Request,
 }
 
@@ -52,12 +52,12 @@ impl Opening {
         self.progress
     }
 
-    /// Whether [`Opening::read`] has to be called again.
+    /// Returns whether reads must still go through [`Opening::read`].
     pub(crate) fn has_more(&self) -> bool {
         self.progress != Progress::Request || !self.bytes.is_empty()
     }
 
-    /// Adds received bytes. If there are none, the client sends nothing more.
+    /// Appends bytes received from the client. An empty slice signals EOF.
     pub(crate) fn receive(&mut self, received: &[u8]) {
         let searched = self.bytes.len().saturating_sub(EMPTY_LINE.len());
         self.bytes.extend_from_slice(received);
@@ -68,7 +68,7 @@ impl Opening {
         if let Progress::Http2(next) = self.progress {
             self.progress = self.read_frames(next);
         }
-        // The client has closed its side. The server gets all bytes, and then sees the end.
+        // On EOF, release all buffered bytes to the server.
         if received.is_empty() {
             self.progress = Progress::Request;
         }
@@ -80,25 +80,24 @@ impl Opening {
         }
     }
 
-    /// Looks for the HTTP/2 preface, or for the end of the head of an HTTP/1.1 request. The first
-    /// `searched` bytes are known not to begin that end.
+    /// Looks for the HTTP/2 preface or a complete HTTP/1.1 request head, skipping the `searched`
+    /// bytes that were already scanned.
     fn read_preface(&self, searched: usize) -> Progress {
         if self.bytes.starts_with(PREFACE) {
             return Progress::Http2(PREFACE.len());
         }
         if self.bytes.first() == Some(&TLS_HANDSHAKE) {
-            // The server answers at once with something else, so that the client knows that there
-            // is no TLS here.
+            // The client is attempting TLS on a plaintext port. Pass the bytes through so that it
+            // gets an error immediately.
             return Progress::Request;
         }
-        // The bytes may still become the preface. The preface contains an empty line, so the search
-        // below would take a part of it for an HTTP/1.1 head.
+        // Wait for more data if this could be a partial preface. The preface contains an empty
+        // line, which the search below would mistake for the end of an HTTP/1.1 head.
         if PREFACE.starts_with(&self.bytes) {
             return Progress::Connected;
         }
 
-        // A client may send empty lines before a request. They are skipped, because they would look
-        // like the end of a head.
+        // Skip any empty lines before the request, which would look like the end of its head.
         let first = self.bytes.iter().position(|byte| !b"\r\n".contains(byte));
         let start = searched.max(first.unwrap_or(self.bytes.len()));
         let has_head = self.bytes[start..]
@@ -111,7 +110,7 @@ impl Opening {
         }
     }
 
-    /// Skips complete frames up to the first header block.
+    /// Scans frames from offset `next`, patching the first header block once it's complete.
     fn read_frames(&mut self, mut next: usize) -> Progress {
         while let Some(head) = self.bytes.get(next..next + FRAME_HEADER_BYTES) {
             let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
@@ -132,7 +131,7 @@ impl Opening {
         Progress::Http2(next)
     }
 
-    /// Passes bytes to the server. Returns whether there were any.
+    /// Moves ready bytes to `into`. Returns whether there were any.
     pub(crate) fn read(&mut self, into: &mut ReadBuf<'_>) -> bool {
         let count = self.ready.min(into.remaining());
         into.put_slice(&self.bytes[..count]);
@@ -145,7 +144,7 @@ impl Opening {
     }
 }
 
-/// Keeps only the first address in the authority of a header block.
+/// Rewrites a multi-address `:authority` in place so that it parses as a single authority.
 fn shorten_authority(block: &mut [u8]) {
     let Some(name) = block.windows(NAME.len()).position(|window| window == NAME) else {
         return;
@@ -154,8 +153,8 @@ fn shorten_authority(block: &mut [u8]) {
         return;
     };
 
-    // HPACK string length. Lengths from 127 continue in the next bytes; the highest bit marks
-    // compression.
+    // Decode the HPACK string length. Lengths of 127 or more continue in the following bytes. The
+    // high bit indicates Huffman coding, and such values are left alone.
     let (length, skipped) = match (*length, &*value) {
         (127, [more @ 0..=127, ..]) => (127 + usize::from(*more), 1),
         (127, [low, high @ 0..=127, ..]) => {
@@ -171,8 +170,8 @@ fn shorten_authority(block: &mut [u8]) {
     let Some(comma) = value.iter().position(|byte| *byte == b',') else {
         return;
     };
-    // The value must keep its length. So the commas and colons of the further addresses become
-    // dots, which leaves only one colon in the authority.
+    // The length can't change, so replace all punctuation after the first address with dots, which
+    // leaves only one port separator.
     for byte in &mut value[comma..] {
         if !byte.is_ascii_alphanumeric() {
             *byte = b'.';
@@ -195,7 +194,7 @@ mod tests {
         [&head, payload].concat()
     }
 
-    /// The first bytes of a connection from gRPC's C core.
+    /// Builds the initial bytes that gRPC's C core sends on a connection.
     fn connection(authority: &str) -> Vec<u8> {
         let length = u8::try_from(authority.len()).expect("short");
         let length = match length {
@@ -212,8 +211,7 @@ mod tests {
         [PREFACE, SETTINGS, &frame(HEADERS, &block.concat()), &data].concat()
     }
 
-    /// The bytes that are passed on if `sent` arrives in pieces of this length, and the state after
-    /// them.
+    /// Feeds `sent` to an `Opening` in chunks, and returns its output and final state.
     fn read(sent: &[u8], chunk_size: usize) -> (Vec<u8>, Opening) {
         let mut opening = Opening::default();
         let mut all = Vec::new();
@@ -245,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn first_request_is_detected_in_any_split_of_its_bytes() {
+    fn detects_first_request_regardless_of_chunking() {
         let after = |sent: &[&[u8]], chunk_size| read(&sent.concat(), chunk_size).1.progress();
         let get = b"GET /metrics HTTP/1.1\r\nhost: a\r\n";
         for chunk_size in [1, 5, 1_000] {

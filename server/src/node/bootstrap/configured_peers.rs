@@ -1,8 +1,8 @@
 //! Detects replicas in `--peers` or `--join` that belong to another cluster.
 //!
-//! These settings decide only the first start. So replicas that were restored or started one by one
-//! never exchange Raft messages. The replica keeps serving: it cannot know which of the clusters is
-//! the wrong one.
+//! These flags only determine membership on first startup, so replicas that were restored or
+//! bootstrapped separately never exchange Raft messages. On a mismatch, this replica keeps serving
+//! because it can't tell which cluster is the intended one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +17,11 @@ use crate::monitor::alarms::other_clusters;
 use crate::raft::other_clusters::OtherPeer;
 use crate::raft::transport::identify_at;
 
-/// Time between two rounds of requests.
+/// Interval between rounds of `Identify` requests.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Asks the configured `addresses` for their cluster, again and again. Members are left out: a
-/// member of another cluster is detected by its Raft messages.
+/// Polls the configured `addresses` for their cluster IDs. Current members are skipped, since Raft
+/// messages already reveal a mismatch with them.
 pub(crate) async fn check(cluster: Arc<Cluster>, addresses: Vec<String>) {
     let peers = &cluster.peers;
     let local = peers.local();

@@ -1,4 +1,4 @@
-//! Decides whether to create or join a cluster, from the answers of the other replicas (pure).
+//! Decides whether to create or join a cluster, based on peers' `Identify` responses (pure).
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::auth::tls_settings::Dialer;
 use crate::raft::membership::{Member, cluster_id};
 use crate::raft::other_clusters::OtherMember;
 
-/// This replica, before it has a cluster.
+/// The local replica, before it belongs to a cluster.
 #[derive(Clone, Debug)]
 pub(super) struct NewReplica {
     pub(super) id: ReplicaId,
@@ -19,26 +19,27 @@ pub(super) struct NewReplica {
     pub(super) dialer: Dialer,
 }
 
-/// Answer of a replica to `Identify`, or the error.
+/// A peer's `Identify` response, or the error message if the request failed.
 pub(super) type IdentifyResult = Result<IdentifyResponse, String>;
 
-/// The result of a round of answers.
+/// The outcome of one polling round.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Decision {
-    /// Ask again. The text says what the replica waits for.
+    /// Poll again. The string completes the phrase "waiting for".
     Wait(String),
-    /// A cluster exists, and does not have this replica as a member. Ask again, as after `Wait`.
+    /// Like `Wait`, but a cluster already exists and this replica isn't a member.
     WaitForAdmission(String),
-    /// A cluster has this replica as a member. Join it with an empty log.
+    /// The cluster with this ID lists this replica as a member. Join it with an empty log.
     Join(u64),
-    /// All founders answered. Create the cluster.
+    /// All initial members responded, so create the cluster.
     Create(BTreeMap<ReplicaId, Member>),
 }
 
-/// Decides for a founder. `addresses` has all founders. `responses` has the answers of the others.
+/// Decides what an initial member should do, given all initial members' `addresses` and its peers'
+/// `responses`.
 ///
-/// A cluster is created by all founders or by none. Otherwise a founder that lost its disk could
-/// vote twice in one term. If a founder has a cluster already, this replica can only join that.
+/// Creating a cluster requires every initial member, because one that lost its disk could otherwise
+/// vote twice in one term. If any of them already has a cluster, this replica can only join it.
 pub(super) fn decide_new_cluster(
     replica: &NewReplica,
     addresses: &BTreeMap<ReplicaId, String>,
@@ -53,7 +54,7 @@ pub(super) fn decide_new_cluster(
     )]);
     let mut unresponsive = Vec::new();
     let mut reasons_to_wait = Vec::new();
-    // The answers of founders that belong to a cluster already.
+    // Responses from initial members that already belong to a cluster.
     let mut members = Vec::new();
 
     for (id, response) in responses {
@@ -76,8 +77,8 @@ pub(super) fn decide_new_cluster(
         initial_members.insert(*id, member);
     }
 
-    // Another founder may have created the cluster a moment earlier. If it did so from the same
-    // founders and disks, this replica writes the same first state.
+    // A peer may have created the cluster a moment ago. If it used the same members and disk IDs,
+    // this replica will write an identical initial state.
     let all_responded = unresponsive.is_empty() && reasons_to_wait.is_empty();
     let has_same_initial_members = |member: &IdentifyResponse| {
         member.cluster_id == cluster_id(&initial_members) && member.known_disk == replica.disk_id
@@ -94,12 +95,12 @@ pub(super) fn decide_new_cluster(
     }
 
     if !unresponsive.is_empty() {
-        reasons_to_wait.push(format!("{} to answer", list(&unresponsive)));
+        reasons_to_wait.push(format!("{} to respond", list(&unresponsive)));
     }
     Ok(Decision::Wait(reasons_to_wait.join("; ")))
 }
 
-/// The addresses of a member and of the other voters, without this replica.
+/// Returns the addresses of `member` and the other voters, excluding this replica.
 pub(super) fn member_addresses(member: &OtherMember, voters: Vec<Voter>) -> Vec<String> {
     let is_other =
         |voter: &Voter| ![member.id, member.receiver].contains(&ReplicaId(voter.replica_id));
@@ -112,7 +113,7 @@ pub(super) fn member_addresses(member: &OtherMember, voters: Vec<Voter>) -> Vec<
         .collect()
 }
 
-/// Why this founder's answer cannot be used yet.
+/// Describes what to wait for if a peer's response conflicts with the local configuration.
 fn initial_member_mismatch(
     id: ReplicaId,
     response: &IdentifyResponse,
@@ -122,10 +123,11 @@ fn initial_member_mismatch(
         let address = addresses.get(&id).map_or("", String::as_str);
         let found = response.replica_id;
         return Some(format!(
-            "replica {id} at {address}, but replica {found} answers there: compare --id and --peers of both"
+            "replica {id} at {address}, but found replica {found} there: check --id and --peers \
+             on both"
         ));
     }
-    // A replica that has a cluster is judged by that cluster, not by its list of founders.
+    // The initial member list no longer matters once a replica belongs to a cluster.
     if response.cluster_id != 0 {
         return None;
     }
@@ -141,16 +143,16 @@ fn initial_member_mismatch(
     }
     if initial_members.is_empty() {
         return Some(format!(
-            "replica {id}, which was started with --join: start it with the same --peers instead"
+            "replica {id}, which was started with --join: restart it with the same --peers instead"
         ));
     }
     Some(format!(
-        "replica {id} to be started with the same --peers: it names {}",
+        "replica {id} to be restarted with the same --peers: it currently lists {}",
         list(&initial_members)
     ))
 }
 
-/// Decides for a replica that creates no cluster: it joins as soon as a member knows it.
+/// Decides what a joining replica should do. It joins as soon as any member recognizes its disk ID.
 pub(super) fn decide_join(
     replica: &NewReplica,
     responses: &[IdentifyResult],
@@ -160,8 +162,8 @@ pub(super) fn decide_join(
         .flatten()
         .filter(|response| response.cluster_id != 0);
 
-    // A replica that was removed may still answer, even if its key was stolen. So all members must
-    // agree.
+    // Require all responding members to agree, because a removed replica (or an attacker with its
+    // key) can still respond.
     let mut others = members.clone();
     if let Some(first) = others.next()
         && let Some(other) = others.find(|response| {
@@ -169,7 +171,8 @@ pub(super) fn decide_join(
         })
     {
         return Ok(Decision::Wait(format!(
-            "the replicas at {} and {} to agree on the cluster and its members. If one of them was removed, take its address out of --join or --peers",
+            "the replicas at {} and {} to agree on cluster membership. If one of them was \
+             removed, drop its address from --join or --peers",
             first.address, other.address
         )));
     }
@@ -187,7 +190,7 @@ pub(super) fn decide_join(
     Ok(Decision::Wait(reason_to_wait(replica, responses)))
 }
 
-/// What a replica waits for while no member knows it with its current disk.
+/// Describes what the replica is waiting for when no member recognizes its disk ID.
 fn reason_to_wait(replica: &NewReplica, responses: &[IdentifyResult]) -> String {
     let mut members = responses
         .iter()
@@ -197,13 +200,14 @@ fn reason_to_wait(replica: &NewReplica, responses: &[IdentifyResult]) -> String 
     let NewReplica { id, address, .. } = replica;
     match (knows_other_disk, members.next()) {
         (Some(member), _) => format!(
-            "`trimtab cluster readmit {id}`: the cluster at {} knows replica {id} with another \
-             data directory. If that one is not lost, start the replica with it instead",
+            "`trimtab cluster readmit {id}`: the cluster at {} has a different data directory on \
+             record for replica {id}. If that directory still exists, restart the replica with it \
+             instead",
             member.address
         ),
         (None, Some(member)) => format!(
-            "the cluster at {} to add it: `trimtab cluster add {address}`, or `trimtab cluster \
-             readmit {id}` if it was a member before",
+            "the cluster at {} to add this replica: run `trimtab cluster add {address}`, or \
+             `trimtab cluster readmit {id}` if it was previously a member",
             member.address
         ),
         (None, None) => {
@@ -216,7 +220,7 @@ fn reason_to_wait(replica: &NewReplica, responses: &[IdentifyResult]) -> String 
                     Err(error) => error.clone(),
                 })
                 .collect();
-            format!("a member to answer: {}", problems.join("; "))
+            format!("a member to respond: {}", problems.join("; "))
         }
     }
 }
@@ -288,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_is_founded_when_all_founders_have_answered() {
+    fn cluster_is_created_once_all_initial_members_respond() {
         let down = || Err("is down".to_owned());
         assert_eq!(
             decide(Ok(fresh(2)), Ok(fresh(3))),
@@ -296,13 +300,13 @@ mod tests {
         );
         assert!(wait_reason(decide(down(), down())).contains("replicas 2, 3"));
         assert!(wait_reason(decide(Ok(fresh(2)), down())).contains("replica 3"));
-        // Another founder has created the cluster already, with the same founders.
+        // A peer has already created the cluster with the same initial members.
         let already_created = decide(Ok(bootstrapped(2, 11)), Ok(fresh(3)));
         assert_eq!(already_created, Ok(Decision::Create(all())));
     }
 
     #[test]
-    fn founder_known_to_an_existing_cluster_joins_it() {
+    fn initial_member_known_to_an_existing_cluster_joins_it() {
         let cluster = cluster_id(&all());
         let unresponsive = decide(Ok(bootstrapped(2, 11)), Err("is down".to_owned()));
         assert_eq!(unresponsive, Ok(Decision::Join(cluster)));
@@ -313,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn founder_that_lost_its_disk_or_membership_waits_for_readmission() {
+    fn initial_member_that_lost_its_disk_or_membership_waits_for_readmission() {
         for known_disk in [99, 0] {
             let decision = decide(Ok(bootstrapped(2, known_disk)), Ok(fresh(3)));
             let Ok(Decision::WaitForAdmission(reason)) = decision else {
@@ -335,14 +339,14 @@ mod tests {
     }
 
     #[test]
-    fn inconsistent_answers_are_reported_and_retried() {
+    fn inconsistent_responses_are_reported_and_retried() {
         let mut pair = fresh(2);
         pair.initial_members = vec![1, 2];
-        assert!(wait_reason(decide(Ok(pair), Ok(fresh(3)))).contains("names replicas 1, 2"));
+        assert!(wait_reason(decide(Ok(pair), Ok(fresh(3)))).contains("lists replicas 1, 2"));
         let mut joins = fresh(2);
         joins.initial_members.clear();
         assert!(wait_reason(decide(Ok(joins), Ok(fresh(3)))).contains("--join"));
-        assert!(wait_reason(decide(Ok(fresh(3)), Ok(fresh(3)))).contains("replica 3 answers"));
+        assert!(wait_reason(decide(Ok(fresh(3)), Ok(fresh(3)))).contains("found replica 3"));
     }
 
     #[test]

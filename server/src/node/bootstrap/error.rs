@@ -1,4 +1,4 @@
-//! Why a replica cannot create or join a cluster, and what to do.
+//! Bootstrap errors.
 
 use std::io;
 
@@ -7,14 +7,14 @@ use trimtab_registry::replica::ReplicaId;
 use crate::raft::start::StartError;
 use crate::raft::storage::error::readmit_steps;
 
-/// Why a replica cannot create or join a cluster.
+/// An error creating or joining a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
     #[error("replica {id} was removed from the cluster. To bring it back, {}", readmit_steps(.id))]
     Removed { id: ReplicaId },
     #[error(transparent)]
     Start(#[from] StartError),
-    #[error("cannot prepare to join a cluster: {0}")]
+    #[error("failed to bootstrap the replica: {0}")]
     Io(#[from] io::Error),
 }
 

@@ -1,4 +1,4 @@
-//! Small files in the data directory: the members to rejoin, and whether the registry is new.
+//! Marker files that preserve bootstrap state across restarts.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -7,12 +7,12 @@ use crate::raft::storage::files::CALLERS_FILE;
 use crate::raft::storage::private_files::{replace_file, sync_directory};
 use crate::raft::storage::recovery::files_in;
 
-/// Addresses of the members that a replica without data must return to. A later start without
-/// `--join` uses them, too.
+/// File listing the member addresses that a replica must rejoin after losing its data. It takes
+/// effect on later restarts even without `--join`.
 const REJOIN: &str = "rejoin";
 
-/// Id of the cluster that this replica created alone, without data. The file is removed when the
-/// replica may no longer give up that cluster for an older one.
+/// File containing the ID of an empty, single-member cluster that this replica created. It's
+/// deleted once that cluster can no longer be abandoned in favor of a former one.
 const NEW: &str = "new-registry";
 
 #[derive(Clone, Debug)]
@@ -26,11 +26,13 @@ impl MarkerFiles {
         Self { directory }
     }
 
-    /// Moves the data of a registry that was given up to a subdirectory. Call it at the start, when
-    /// no file is open. After a crash, the next start completes the move.
+    /// Moves an abandoned registry's data into a subdirectory.
+    ///
+    /// Must be called on startup, before any files are opened. A move interrupted by a crash is
+    /// completed on the next startup.
     pub fn archive_data(&self) -> io::Result<()> {
-        // A registry was given up only if both markers exist: it is new, and there are members to
-        // rejoin. `NEW` is removed last, so an interrupted move is repeated.
+        // A registry has only been abandoned if both markers exist. `NEW` is deleted last so that
+        // an interrupted move is retried.
         let Some(cluster_id) = self.read(NEW)? else {
             return Ok(());
         };
@@ -48,11 +50,11 @@ impl MarkerFiles {
         }
         sync_directory(&archive)?;
 
-        tracing::info!(path = %archive.display(), "kept the data of the abandoned cluster");
+        tracing::info!(path = %archive.display(), "archived the abandoned cluster's data");
         self.remove(NEW)
     }
 
-    /// Directory for the data of a registry that was given up for an older cluster.
+    /// Returns the directory where an abandoned registry's data is archived.
     pub(super) fn archive_directory(&self, cluster_id: u64) -> PathBuf {
         self.archive_path(&format!("{cluster_id:016x}"))
     }
@@ -65,12 +67,12 @@ impl MarkerFiles {
         &self.directory
     }
 
-    /// The file with the members to rejoin.
+    /// Returns the path to the rejoin marker.
     pub(super) fn rejoin_file(&self) -> PathBuf {
         self.directory.join(REJOIN)
     }
 
-    /// The members that this replica must return to, if any.
+    /// Returns the member addresses that this replica must rejoin, if any.
     pub(super) fn members(&self) -> io::Result<Option<Vec<String>>> {
         let content = self.read(REJOIN)?;
         Ok(content.map(|members| members.split(',').map(str::to_owned).collect()))
@@ -89,7 +91,7 @@ impl MarkerFiles {
         replace_file(&self.directory.join(NEW), content.as_bytes())
     }
 
-    /// Whether this replica created the cluster alone, and may still give it up for an older one.
+    /// Returns whether this replica created the cluster on its own and may still abandon it.
     pub(super) fn is_new(&self, cluster_id: u64) -> bool {
         let content = self.read(NEW).ok().flatten();
         content.is_some_and(|content| content == format!("{cluster_id:016x}"))

@@ -1,8 +1,8 @@
-//! Ends a new registry when members of an older cluster still know this replica.
+//! Abandons a new registry if a former cluster still lists this replica as a member.
 //!
-//! A replica that lost its disk creates a registry of its own if no member contacts it at its
-//! start. There, the first release to register gets all traffic, whatever its weight is in the
-//! older cluster.
+//! A replica that lost its disk creates its own registry if no member contacts it during startup.
+//! That's dangerous, because the first release to register there gets 100% of traffic regardless of
+//! its weight in the former cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +21,14 @@ use crate::raft::handle::Handle;
 use crate::raft::other_clusters::{self, OtherMember};
 use crate::raft::transport::{LocalReplica, identify_at};
 
-/// How long after its start a new registry may be given up. Later, a wrong address in another
-/// cluster must not end a registry that is in use.
+/// How long after startup a new registry can be abandoned. The limit keeps a misconfigured address
+/// in another cluster from taking down an established registry.
 const REJOIN_WINDOW: Duration = Duration::from_secs(600);
 
 type Contacts = watch::Receiver<Option<(OtherMember, Instant)>>;
 
-/// Waits for members of other clusters. Cancels `must_rejoin` when this replica must return to one
-/// of them. Otherwise logs an alarm.
+/// Watches for contact from members of other clusters. Cancels `must_rejoin` if this replica must
+/// rejoin one, and logs a warning otherwise.
 pub(crate) async fn watch_for_members(
     cluster: Arc<Cluster>,
     markers: MarkerFiles,
@@ -48,11 +48,12 @@ pub(crate) async fn watch_for_members(
                 }
                 Err(error) => Err(error),
             },
-            // The registry is in use or the time is over, so this cluster is kept for good.
+            // The registry is in use or the rejoin window has passed, so keep this cluster
+            // permanently.
             Ok(None) | Err(_) => markers.remove_new(),
         };
         if let Err(error) = marker_update {
-            warn!(%error, "cannot write to the data directory");
+            warn!(%error, "failed to update a marker file in the data directory");
         }
     }
 
@@ -68,8 +69,8 @@ pub(crate) async fn watch_for_members(
     }
 }
 
-/// Returns a member that knows this replica, with the addresses of its cluster. `None` when the
-/// registry here is in use.
+/// Waits for a former cluster's member to make contact, and returns it with that cluster's
+/// addresses. Returns `None` if the local registry is already in use.
 async fn wait_for_former_cluster(
     handle: &Handle,
     local: &LocalReplica,
@@ -80,8 +81,8 @@ async fn wait_for_former_cluster(
         match is_in_use(handle).await {
             Ok(true) => return None,
             Ok(false) => {}
-            // It is unknown whether the registry is in use, so it is not given up. The member's
-            // next message repeats the check.
+            // Don't abandon a registry that might be in use. The member's next message triggers
+            // another check.
             Err(_) => continue,
         }
 
@@ -97,7 +98,7 @@ async fn next_contact(contacts: &mut Contacts) -> Option<OtherMember> {
     latest.as_ref().map(|(member, _)| member.clone())
 }
 
-/// Whether the registry has other replicas, or a route that an operator changed.
+/// Returns whether the registry has other replicas or an operator has changed a route.
 async fn is_in_use(handle: &Handle) -> Result<bool, ProposeError> {
     if handle.status().borrow().members.membership.len() > 1 {
         return Ok(true);
@@ -105,8 +106,8 @@ async fn is_in_use(handle: &Handle) -> Result<bool, ProposeError> {
     handle.read(other_clusters::is_in_use).await
 }
 
-/// The addresses of the member's cluster. `None` if this replica is no longer a member there: the
-/// message may be older than its removal.
+/// Returns the addresses in `member`'s cluster after confirming that this replica still belongs to
+/// it, since the message may predate this replica's removal.
 async fn members_if_known(member: &OtherMember, local: &LocalReplica) -> Option<Vec<String>> {
     let disk_id = local.contact.disk_id;
     let request = identify_at(
@@ -130,10 +131,10 @@ fn log_rejoin(member: &OtherMember, local: &LocalReplica, markers: &MarkerFiles)
         receiver,
     } = member;
     warn!(
-        "replica {own_id} gives up the cluster that it created without data: replica {id} at \
-         {address} knows it as replica {receiver} of cluster {cluster_id:016x}. To return to that \
-         cluster: `trimtab cluster readmit {own_id} --endpoints {address}`. To keep the new \
-         cluster instead: stop this replica, run `mv {kept}/* {directory}`, and start it again",
+        "replica {own_id} is abandoning the empty cluster it created: replica {id} at {address} \
+         lists it as replica {receiver} of cluster {cluster_id:016x}. To rejoin that cluster, run \
+         `trimtab cluster readmit {own_id} --endpoints {address}`. To keep the new cluster \
+         instead, stop this replica, run `mv {kept}/* {directory}` and restart it",
         own_id = local.id,
         kept = markers.archive_directory(local.cluster_id).display(),
         directory = markers.directory().display(),

@@ -1,5 +1,5 @@
-//! gRPC server for the time before this replica has a cluster. Also detects members of another
-//! cluster that contact it.
+//! The temporary gRPC server that runs until this replica belongs to a cluster. It also detects
+//! contact from members of another cluster.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::net::listener::Acceptor;
 use crate::net::port::Port;
 use crate::raft::other_clusters::OtherMember;
 
-/// How long open requests may delay the hand-over of the listener.
+/// How long to wait for in-flight requests before handing the listener to the main server.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
@@ -36,8 +36,8 @@ pub(super) struct BootstrapServer {
 }
 
 impl BootstrapServer {
-    /// Starts a server that answers health checks, `Identify` with `response`, and everything else
-    /// with UNAVAILABLE.
+    /// Starts a server that handles health checks, responds to `Identify` with `response`, and
+    /// returns `UNAVAILABLE` for everything else.
     pub(super) fn open(
         listener: TcpListener,
         acceptor: &Acceptor,
@@ -77,8 +77,8 @@ impl BootstrapServer {
         }
     }
 
-    /// The first member of a cluster other than `own_cluster_id` that sends Raft messages here,
-    /// before the call or within `wait`.
+    /// Waits up to `wait` for a Raft message from a cluster other than `own_cluster_id`, and
+    /// returns the sender. A message received before this call also counts.
     pub(super) async fn wait_for_contact(
         &self,
         own_cluster_id: u64,
@@ -92,13 +92,13 @@ impl BootstrapServer {
         };
         let result = timeout(wait, contact.wait_for(is_other)).await;
         let Ok(Ok(member)) = result else {
-            // No member has sent a message in time, or the server has ended.
+            // The wait timed out or the server stopped.
             return None;
         };
         member.clone()
     }
 
-    /// Replaces the answer to `Identify`.
+    /// Replaces the `Identify` response.
     pub(super) fn set_response(&self, response: IdentifyResponse) {
         self.response.send_replace(response);
     }
@@ -113,7 +113,7 @@ impl BootstrapServer {
         })
     }
 
-    /// Stops the server after its open requests have ended.
+    /// Stops the server, waiting up to [`CLOSE_TIMEOUT`] for in-flight requests.
     pub(super) async fn close(mut self) {
         self.closing.cancel();
         if timeout(CLOSE_TIMEOUT, &mut self.server).await.is_err() {
@@ -137,7 +137,7 @@ struct BootstrapPeer {
 fn bootstrapping_status(waiting_for: &watch::Receiver<String>) -> Status {
     let waiting_for = waiting_for.borrow();
     Status::unavailable(format!(
-        "this replica has no cluster yet; it waits for {}",
+        "this replica has no cluster yet; waiting for {}",
         *waiting_for
     ))
 }

@@ -1,7 +1,8 @@
-//! Sends the request of one scrape.
+//! Sends the HTTP request for a scrape.
 //!
-//! An instance can register any address. So the request is a GET without a query, no redirect is
-//! followed, and addresses that only the replica's machine reaches are refused.
+//! Instances can register any address, so this module guards against server-side request forgery.
+//! It only sends GET requests without a query string, never follows redirects, and rejects
+//! link-local addresses and (unless allowed) loopback ones.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
@@ -24,17 +25,18 @@ use trimtab_registry::instance::{Instance, Protocol};
 use trimtab_tls::connect::{ClientStream, handshake};
 use trimtab_tls::{Credentials, Expected, Identity};
 
-/// The most DNS lookups at once. A lookup cannot be cancelled, and keeps its thread after its
-/// scrape has timed out. Without a limit, slow lookups could take all blocking threads.
+/// Maximum number of concurrent DNS lookups. Lookups can't be canceled when a scrape times out, so
+/// slow ones could otherwise exhaust the blocking thread pool.
 const LOOKUPS_MAX: usize = 16;
 
-/// Bounds the headers, and the work between two yields.
+/// Read buffer size, which bounds the response headers and the work done between yields.
 const BUFFER_BYTES: u32 = 64 << 10;
 
-/// The metadata service of AWS. Its IPv4 address is link-local.
+/// The IPv6 address of the AWS instance metadata service. Its IPv4 address is already blocked as
+/// link-local.
 const CLOUD_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 
-/// Where an instance has its metrics.
+/// An instance's metrics endpoint.
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     host: String,
@@ -44,7 +46,7 @@ pub(crate) struct Endpoint {
     identity: Option<Identity>,
     /// Whether the metrics are on the registered port, and that port speaks HTTP/2.
     is_http2: bool,
-    /// The paths whose calls are not judged.
+    /// Probe paths, which are excluded from canary analysis.
     pub(super) probes: Vec<String>,
 }
 
@@ -55,8 +57,8 @@ pub(super) struct Connector {
     lookups: Arc<Semaphore>,
 }
 
-/// Runs the tasks of one connection, so that they can be cancelled together. The task of an HTTP/2
-/// connection would otherwise keep waiting for an endpoint that never reads.
+/// Spawns a connection's tasks so that they can be canceled together. Without this, an HTTP/2
+/// connection task could hang on an endpoint that never reads.
 #[derive(Clone, Debug, Default)]
 struct Tasks(CancellationToken);
 
@@ -126,7 +128,8 @@ impl Connector {
         }
     }
 
-    /// Returns the body, and a guard that closes its connection.
+    /// Requests the metrics and returns the response body, with a guard that closes the connection
+    /// when dropped.
     pub(super) async fn get(
         &self,
         endpoint: &Endpoint,
@@ -174,7 +177,7 @@ impl Connector {
         let response = response.map_err(request_error)?;
         match response.status() {
             StatusCode::OK => Ok((response.into_body(), guard)),
-            // The management port of Spring Boot answers a missing path with 406.
+            // Spring Boot's management port returns 406 for unknown paths.
             StatusCode::NOT_FOUND | StatusCode::NOT_ACCEPTABLE
                 if endpoint.path.ends_with("/prometheus") =>
             {
@@ -184,7 +187,7 @@ impl Connector {
         }
     }
 
-    /// Connects to an endpoint. Also returns whether the connection is for HTTP/2.
+    /// Connects to `endpoint` and returns the stream and whether it uses HTTP/2.
     async fn connect(&self, endpoint: &Endpoint) -> Result<(ClientStream, bool), ScrapeError> {
         let addresses = self.resolve(endpoint.authority()).await?;
         if let Some(local) = addresses
@@ -230,7 +233,7 @@ impl Connector {
     }
 }
 
-/// Leaves out the causes of the error, which can have bytes of the response.
+/// Converts an error, dropping its source chain, which could leak bytes from the response.
 pub(super) fn request_error(error: impl fmt::Display) -> ScrapeError {
     ScrapeError::Request(error.to_string())
 }
@@ -248,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn local_addresses_are_refused() {
+    fn local_addresses_are_rejected() {
         for (addresses, expected) in [
             ("10.0.0.7 fd00::7", [true, true]),
             ("127.0.0.9 ::1 0.0.0.0 :: ::ffff:127.0.0.1", [false, true]),
@@ -268,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn name_is_checked_by_its_addresses() {
+    async fn hostname_resolving_to_loopback_is_rejected() {
         let [host, port, path] = ["localhost", "1", "/"].map(str::to_owned);
         let endpoint = Endpoint {
             host,

@@ -8,7 +8,7 @@ use tempfile::NamedTempFile;
 
 use super::error::BackupError;
 
-/// Maximum length of a chain of links, as in Linux.
+/// Maximum number of symlinks to follow, matching Linux's limit.
 const LINKS_MAX: usize = 40;
 
 /// A file that is written under a temporary name in the target directory. If dropped before
@@ -21,15 +21,15 @@ pub struct AtomicFile {
 }
 
 impl AtomicFile {
-    /// Creates the temporary file for `path`. If that is a link, the link stays and its target is
-    /// replaced.
+    /// Creates a temporary file for `path`. If `path` is a symlink, its target will be replaced and
+    /// the link left intact.
     pub fn create(path: &Path, overwrite: bool) -> Result<Self, BackupError> {
         if !overwrite && fs::symlink_metadata(path).is_ok() {
             return Err(exists(path));
         }
 
-        let path = &link_target(path).map_err(io_error("follow the link", path))?;
-        // The temporary file is in the same directory, because a rename cannot cross file systems.
+        let path = &link_target(path).map_err(io_error("follow symlink", path))?;
+        // Use the target directory, since a rename can't cross file systems.
         let file = tempfile::Builder::new()
             .prefix(".trimtab-")
             .suffix(".partial")
@@ -48,12 +48,12 @@ impl AtomicFile {
             .map_err(io_error("write", &self.path))
     }
 
-    /// The temporary path, to read what was written so far.
+    /// Returns the temporary file's path, for reading back what has been written so far.
     pub fn temporary_path(&self) -> &Path {
         self.file.path()
     }
 
-    /// Syncs the file to disk and gives it its final name.
+    /// Syncs the file to disk and renames it into place.
     pub fn finish(self) -> Result<(), BackupError> {
         let path = self.path;
         self.file
@@ -73,14 +73,14 @@ impl AtomicFile {
 
         File::open(parent(&path))
             .and_then(|directory| directory.sync_all())
-            .map_err(io_error("sync the directory of", &path))
+            .map_err(io_error("sync the directory containing", &path))
     }
 }
 
-/// The file that `path` leads to. It need not exist.
+/// Follows symlinks to the final target, which doesn't have to exist.
 fn link_target(path: &Path) -> io::Result<PathBuf> {
-    // Let the system follow the link first. It refuses loops and may refuse links of other users in
-    // shared directories, and following the link by hand below would skip that protection.
+    // Let the OS resolve the symlink first. It rejects loops and may reject other users' links in
+    // shared directories, a protection that the manual resolution below would bypass.
     if path.is_symlink() {
         path.try_exists()?;
     }
@@ -92,7 +92,7 @@ fn link_target(path: &Path) -> io::Result<PathBuf> {
         }
         path = parent(&path).join(fs::read_link(&path)?);
     }
-    Err(io::Error::other("too many links"))
+    Err(io::Error::other("too many levels of symbolic links"))
 }
 
 fn parent(path: &Path) -> &Path {
@@ -176,7 +176,7 @@ mod tests {
         write(&path, "new", true).expect("overwritten");
         assert_eq!(fs::read(&path).expect("readable"), b"new");
 
-        // A file that gets the name during the write is kept, too.
+        // A file created at the target path during the write isn't overwritten either.
         let late = directory.path().join("late");
         let target = AtomicFile::create(&late, false).expect("begins");
         fs::write(&late, "other").expect("written");
@@ -186,11 +186,11 @@ mod tests {
     }
 
     #[test]
-    fn invalid_file_name_is_refused_with_the_reason() {
+    fn invalid_file_name_is_rejected_with_the_reason() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let nowhere = directory.path().join("no such directory").join("backup");
         let error = write(&nowhere, "x", false).expect_err("nowhere");
-        assert!(error.to_string().contains("cannot create"), "{error}");
+        assert!(error.to_string().contains("failed to create"), "{error}");
         assert!(write(Path::new("/"), "x", true).is_err());
     }
 }

@@ -19,18 +19,18 @@ use crate::raft::storage::salvage::salvage;
 
 #[derive(Debug)]
 pub struct StoppedReplica {
-    /// Ids of the replica, its cluster and its disk.
+    /// The replica, cluster and disk IDs.
     pub identity: Identity,
-    /// Members and registry after all entries of the log.
+    /// The snapshot's membership, and the registry after applying the entire log.
     pub state: State,
     pub snapshot: Position,
     /// Commit index known to this replica. The cluster's may be higher.
     pub commit: u64,
-    /// Set if a replica cannot start from the directory.
+    /// Damage that would prevent a replica from starting in this directory, if any.
     pub damage: Option<Damage>,
 }
 
-/// A damaged file of a data directory.
+/// A damaged file in a data directory.
 #[derive(Debug)]
 pub struct Damage {
     pub path: PathBuf,
@@ -40,13 +40,16 @@ pub struct Damage {
 }
 
 impl StoppedReplica {
-    /// Reads the snapshot and applies the whole log.
+    /// Reads the snapshot and applies the entire log.
     ///
-    /// The last entries may not have been committed. Without the other replicas this is unknown.
-    /// Keeping them loses no acknowledged change that reached this disk, but may apply changes
-    /// whose outcome was unknown.
+    /// There's no way to tell whether the last entries were committed without asking the other
+    /// replicas. Applying them preserves every acknowledged change on this disk, but may also
+    /// include changes whose outcome was unknown.
     ///
-    /// Damage in entries that the snapshot covers is no error.
+    /// # Errors
+    ///
+    /// Returns an error if the directory is unreadable or damaged, unless the damage only affects
+    /// entries covered by the snapshot.
     pub fn read(directory: &Path) -> Result<Self, BackupError> {
         let replica = Self::read_up_to_damage(directory)?;
         match replica.damage {
@@ -59,7 +62,7 @@ impl StoppedReplica {
         }
     }
 
-    /// As [`StoppedReplica::read`], but the log ends before the first damaged entry.
+    /// Like [`StoppedReplica::read`], but stops at the first damaged entry instead of failing.
     pub fn read_up_to_damage(directory: &Path) -> Result<Self, BackupError> {
         let (identity, saved, damage) = match read_stopped(directory) {
             Ok((identity, saved)) => (identity, saved, None),
@@ -102,18 +105,18 @@ impl StoppedReplica {
         })
     }
 
-    /// Position of the last log entry. To recover a lost cluster, use the replica with the highest
-    /// term, then the highest index.
+    /// Returns the position of the last log entry. To recover a lost cluster, pick the replica with
+    /// the highest term, breaking ties by index.
     pub fn last(&self) -> Position {
         self.state.registry.applied()
     }
 
-    /// Number of entries after the known commit index.
+    /// Returns the number of entries beyond the known commit index.
     pub fn unconfirmed_entries(&self) -> u64 {
         self.last().index.saturating_sub(self.commit)
     }
 
-    /// Header for a snapshot file with this data.
+    /// Returns the header for a snapshot file containing this state.
     pub fn header(&self, saved_at: Timestamp) -> SnapshotFileHeader {
         let source = match &self.damage {
             Some(damage) if damage.loses_entries => SnapshotFileSource::DamagedDirectory,
@@ -131,14 +134,13 @@ impl StoppedReplica {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("log entry {index} cannot be applied: {source}")]
+#[error("failed to apply log entry {index}: {source}")]
 struct ApplyError {
     index: u64,
     source: EntryError,
 }
 
-/// Applies the log entries that the registry does not have. Returns an error for an entry that
-/// cannot be applied.
+/// Applies the entries that `registry` hasn't applied yet, failing if one can't be decoded.
 fn apply_log(registry: &mut Registry, entries: Vec<Entry>) -> Result<(), ApplyError> {
     for entry in entries {
         let at = Position {
@@ -149,7 +151,7 @@ fn apply_log(registry: &mut Registry, entries: Vec<Entry>) -> Result<(), ApplyEr
             continue;
         }
 
-        // Changes of members are skipped, because a new cluster does not use the old members.
+        // Membership changes are skipped because a restored cluster doesn't reuse the old members.
         let command = entry_command(&entry).map_err(|source| ApplyError {
             index: at.index,
             source,
@@ -158,8 +160,8 @@ fn apply_log(registry: &mut Registry, entries: Vec<Entry>) -> Result<(), ApplyEr
             registry.skip(at);
             continue;
         };
-        // A rejected command is no error here: the replicas reject it in the same way, and no
-        // caller waits for the result.
+        // Ignore rejections. Every replica rejects the same commands, and nobody is waiting for the
+        // result.
         let _ = registry.apply(at, &command);
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Reads a snapshot file and checks it before the contents are used.
+//! Reads and validates snapshot files.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -20,14 +20,15 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Reads and checks a file.
+    /// Reads and validates the snapshot at `path`.
     pub fn read(path: &Path) -> Result<Self, BackupError> {
         let file = File::open(path).map_err(io_error(path))?;
         let length = file.metadata().map_err(io_error(path))?.len();
         Self::read_from(file, length, path)
     }
 
-    /// Reads and checks a stream. `length` is 0 if it is unknown. `path` is used in messages only.
+    /// Reads and validates a snapshot from a stream. `length` is 0 if unknown, and `path` is only
+    /// used in error messages.
     pub fn read_from(source: impl Read, length: u64, path: &Path) -> Result<Self, BackupError> {
         let content = read_bounded(source, length, path)?;
         let bytes = content.len() as u64;
@@ -44,8 +45,8 @@ impl SnapshotFile {
             reason: error.to_string(),
         })?;
 
-        // The version is printed, so it is made safe to print. The file may come from a stranger,
-        // who can compute a valid checksum for any content.
+        // Sanitize the version before it's printed. The file is untrusted, since anyone can compute
+        // a valid checksum.
         header.version = sanitize_client_name(&header.version);
         Ok(Self {
             header,
@@ -74,8 +75,8 @@ fn read_bounded(source: impl Read, length: u64, path: &Path) -> Result<Bytes, Ba
     }
 
     let mut content = Vec::with_capacity(usize::try_from(length).unwrap_or(0));
-    // Pipes and devices report no length, so the read is limited too. One byte above the limit is
-    // enough to show that the source is too large.
+    // Pipes and devices don't report a length, so bound the read as well. One extra byte is enough
+    // to detect oversized input.
     let mut bounded = source.take(FILE_BYTES_MAX + 1);
     bounded.read_to_end(&mut content).map_err(io_error(path))?;
     if content.len() as u64 > FILE_BYTES_MAX {

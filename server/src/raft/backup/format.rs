@@ -1,6 +1,6 @@
-//! The byte format of a snapshot file: header, payload, checksum.
+//! The snapshot file format: a header, a payload and a checksum.
 //!
-//! `trimtab/internal/v1/snapshot_file.proto` describes it.
+//! See `trimtab/internal/v1/snapshot_file.proto` for the layout.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message as _;
@@ -15,31 +15,30 @@ pub const VERSION: u32 = 1;
 /// Size of the magic bytes, version and header length.
 const PREFIX_BYTES: usize = 16;
 
-/// Size of the checksum at the end.
+/// Size of the trailing checksum.
 const CHECKSUM_BYTES: usize = 8;
 
-/// Maximum size of the header.
 const HEADER_BYTES_MAX: usize = 64 << 10;
 
-/// Size of the chunks in which a file is sent.
+/// Maximum size of the chunks returned by [`encode`].
 pub const CHUNK_BYTES: usize = 1 << 20;
 
-/// Maximum size of a file: the largest snapshot that replicas send each other, with header and
+/// Maximum file size: the largest snapshot that replicas can exchange, plus the header and
 /// checksum.
 pub const FILE_BYTES_MAX: u64 = crate::raft::snapshot_receiver::SNAPSHOT_BYTES_MAX
     + (PREFIX_BYTES + HEADER_BYTES_MAX + CHECKSUM_BYTES) as u64;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    #[error("it is not a snapshot file")]
+    #[error("not a snapshot file")]
     BadMagic,
-    #[error("it is damaged or incomplete: its checksum does not match")]
+    #[error("the file is damaged or incomplete (checksum mismatch)")]
     Damaged,
-    #[error("it has format version {found}, this version of trimtab reads {VERSION}")]
+    #[error("unsupported format version {found} (expected {VERSION})")]
     Version { found: u32 },
-    #[error("its header is invalid: {0}")]
+    #[error("invalid header: {0}")]
     Header(prost::DecodeError),
-    #[error("its header is invalid: it claims {0} bytes")]
+    #[error("invalid header length: {0} bytes")]
     HeaderLength(usize),
 }
 
@@ -65,13 +64,13 @@ pub fn encode(header: &SnapshotFileHeader, mut state: Bytes) -> Vec<Bytes> {
     parts
 }
 
-/// Decodes a file to header and state.
+/// Decodes a file into its header and encoded state.
 pub fn decode(file: &Bytes) -> Result<(SnapshotFileHeader, Bytes), FormatError> {
     if !file.starts_with(MAGIC) {
         return Err(FormatError::BadMagic);
     }
 
-    // Check the checksum first: nothing else in a damaged file can be trusted.
+    // Verify the checksum first, since nothing else in a damaged file can be trusted.
     let (content, checksum) = file
         .split_last_chunk::<CHECKSUM_BYTES>()
         .ok_or(FormatError::Damaged)?;

@@ -1,4 +1,4 @@
-//! Creates the data directory of a new single-replica cluster from a snapshot file.
+//! Restores a snapshot file as a new single-replica cluster.
 
 use std::collections::BTreeMap;
 use std::fs::DirEntry;
@@ -19,41 +19,49 @@ use crate::raft::storage::records::Identity;
 use crate::raft::storage::recovery::check_complete;
 use crate::raft::storage::store::Storage;
 
-/// Default for [`RestoreOptions::revision_bump`]. The old cluster cannot have made as many changes since the
-/// snapshot: at 10,000 a second they take a day.
+/// Default for [`RestoreOptions::revision_bump`].
+///
+/// The bump must exceed the number of changes made since the snapshot. Even at 10,000 changes per
+/// second, reaching this value takes more than a day.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
 
-/// Default for [`RestoreOptions::settle`]. Instances connect within 1 to 6 seconds, and search
-/// their earlier registry for 5 more. Then they send keepalives or register again.
+/// Default for [`RestoreOptions::settle`].
+///
+/// Instances take 1 to 6 seconds to reconnect and spend 5 more looking for their previous registry
+/// before they send keepalives or re-register.
 pub const DEFAULT_SETTLE_TIME: Duration = Duration::from_secs(15);
 
-/// Maximum log index, so that it never overflows.
+/// Upper bound on the restored log index, leaving ample headroom before overflow.
 const INDEX_MAX: u64 = 1 << 62;
 
 #[derive(Debug, Clone)]
 pub struct RestoreOptions {
     pub replica_id: ReplicaId,
-    /// Address that others use for that replica.
+    /// The restored replica's advertised address.
     pub advertise: String,
-    /// Added to the revisions, so that callers accept the new views as newer than the old ones.
+    /// Amount added to revisions so that callers treat restored views as newer than the ones they
+    /// have.
     pub revision_bump: u64,
-    /// How long the cluster serves no views after its first start. The views are as old as the
-    /// snapshot. Instances that registered later need this time to register again.
+    /// How long to withhold views on first startup, so that instances missing from the snapshot can
+    /// re-register.
     pub settle: Duration,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {
-    /// Ids of the replica, its cluster and its disk.
+    /// The new replica, cluster and disk IDs.
     pub identity: Identity,
     pub revision: Revision,
 }
 
-/// Creates the data of a new single-replica cluster in `directory`. The cluster has a new id, so
-/// replicas of the old cluster cannot join it by mistake.
+/// Restores `snapshot` into `directory` as a new single-replica cluster.
+///
+/// The cluster gets a new ID so that the old cluster's replicas can't join it by accident.
 ///
 /// # Errors
-/// The directory is not empty or cannot be written. It then has no data of a replica.
+///
+/// Returns an error if the directory isn't empty or writable, the replica's identity is revoked, or
+/// the revision bump is out of range. No partial data is left behind.
 pub fn restore(
     snapshot: SnapshotFile,
     directory: &Path,
@@ -62,7 +70,7 @@ pub fn restore(
     check_empty(directory)?;
 
     let mut registry = snapshot.state.registry;
-    // Clients would refuse a replica whose identity the restored registry has revoked.
+    // Clients would reject a replica whose identity is revoked in the restored registry.
     let local_role = Role::Replica(Some(options.replica_id.0));
     let is_local = |identity: &text::Identity| {
         RoleMapping::builtin(&identity.as_str().into()).as_ref() == Some(&local_role)
@@ -117,7 +125,7 @@ pub fn restore(
 
 fn check_empty(directory: &Path) -> Result<(), BackupError> {
     let io_error = |source| BackupError::File {
-        action: "look into",
+        action: "read directory",
         path: directory.to_owned(),
         source,
     };
@@ -127,8 +135,8 @@ fn check_empty(directory: &Path) -> Result<(), BackupError> {
         Err(error) => return Err(io_error(error)),
     };
 
-    // The list of callers of a replica whose log was removed may stay: the same callers connect to
-    // the new replica. A new ext4 volume has `lost+found`.
+    // A leftover callers file is fine, since the same callers will connect to the new replica.
+    // Fresh ext4 volumes contain `lost+found`.
     let is_allowed = |entry: &DirEntry| {
         let name = entry.file_name();
         name == CALLERS_FILE || name == "lost+found"
@@ -138,7 +146,7 @@ fn check_empty(directory: &Path) -> Result<(), BackupError> {
     };
 
     let found = entry.map_err(io_error)?.file_name();
-    // The remains of an interrupted restore or of a lost log have a more helpful error.
+    // Prefer the more specific error for an interrupted restore or a lost log.
     check_complete(directory)?;
     Err(BackupError::NotEmpty {
         directory: directory.to_owned(),

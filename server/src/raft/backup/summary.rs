@@ -1,4 +1,4 @@
-//! Numbers of services, groups and instances in a snapshot.
+//! Counts the services, groups and instances in a snapshot.
 
 use trimtab_registry::state::Registry;
 

@@ -1,4 +1,4 @@
-//! Tests that save, restore and continue a registry.
+//! Backup and restore tests.
 
 use std::fs;
 use std::path::Path;
@@ -27,7 +27,7 @@ use crate::raft::storage::records::Identity;
 use crate::raft::storage::store::{Round, Storage};
 use crate::raft::testing::register;
 
-/// A registry with one instance, at entry 7 of term 3.
+/// Returns a registry with one instance, at index 7 and term 3.
 fn registry() -> Registry {
     let mut registry = Registry::new();
     let at = Position { index: 7, term: 3 };
@@ -78,8 +78,8 @@ fn options() -> RestoreOptions {
     }
 }
 
-/// Appends entries to the log in a data directory. The last `unconfirmed` are not known to be
-/// committed.
+/// Appends entries to a data directory's log, leaving the last `unconfirmed` beyond the commit
+/// index.
 fn append(directory: &Path, entries: &[Entry], unconfirmed: u64) {
     let identity = Identity::without_cluster(options().replica_id, 1);
     let mut storage = Storage::open(directory, identity).expect("opens");
@@ -108,7 +108,7 @@ fn entry(after: u64, entry_type: i32, data: Bytes) -> Entry {
 }
 
 #[test]
-fn saved_state_can_be_read_and_an_invalid_one_is_refused() {
+fn saved_state_can_be_read_and_an_invalid_one_is_rejected() {
     let directory = TempDir::new().expect("a temporary directory");
     let registry = registry();
     let state = encode_state(&Membership::default(), &registry);
@@ -120,14 +120,14 @@ fn saved_state_can_be_read_and_an_invalid_one_is_refused() {
         assert!(matches!(rejected, BackupError::State { .. }), "{rejected}");
         rejected.to_string()
     };
-    // If a field occurs twice, its last value counts.
+    // Override the cluster version by appending the field again. In protobuf, the last value wins.
     let mut newer = state.to_vec();
     newer.extend([2 << 3, SUPPORTED as u8 + 1]);
     let message = rejected(newer.into());
     let found = format!("the cluster has version {}", SUPPORTED + 1);
     assert!(message.contains(&found), "{message}");
     let message = rejected(state.slice(..state.len() - 1));
-    assert!(message.contains("cannot be read"), "{message}");
+    assert!(message.contains("failed to decode"), "{message}");
 }
 
 #[test]
@@ -189,12 +189,12 @@ fn unreadable_entry_is_an_error() {
     let rejected = StoppedReplica::read(&data)
         .expect_err("unreadable")
         .to_string();
-    let expected = format!("log entry {} cannot be applied", 7 + REVISION_BUMP + 1);
+    let expected = format!("failed to apply log entry {}", 7 + REVISION_BUMP + 1);
     assert!(rejected.contains(&expected), "{rejected}");
 }
 
 #[test]
-fn registry_counts_as_new_only_at_the_first_start_after_a_restore() {
+fn settle_time_only_applies_to_the_first_startup_after_a_restore() {
     let directory = TempDir::new().expect("a temporary directory");
     let data = directory.path().join("data");
     restore(snapshot(), &data, &options()).expect("restored");

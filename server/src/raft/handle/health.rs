@@ -1,5 +1,5 @@
-//! Keeps the [`Health`] of this replica up to date. It runs outside the Raft thread, because a disk
-//! can block that thread.
+//! Keeps this replica's [`Health`] up to date. The check runs outside the Raft thread, which can
+//! block on the disk.
 
 use std::future::pending;
 use std::time::Duration;
@@ -17,27 +17,27 @@ use crate::tasks::ticks;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// After this time without a leader, the quorum counts as lost. An election takes less.
+/// How long without a leader before quorum is considered lost. Longer than a normal election.
 const ELECTION_TIME: Duration = Duration::from_secs(2);
 
 impl Handle {
-    /// The health of this replica, and its changes.
+    /// Subscribes to this replica's health.
     pub(crate) fn health(&self) -> watch::Receiver<Health> {
         self.inner.health.subscribe()
     }
 
-    /// Waits until the health is as wanted.
+    /// Waits until this replica's health satisfies `condition`.
     pub(crate) async fn wait_for_health(&self, condition: impl FnMut(&Health) -> bool) {
-        // This cannot fail, because the handle has the sender.
+        // The handle owns the sender, so the channel can't close.
         let _ = self.health().wait_for(condition).await;
     }
 
-    /// False while this replica is behind and another one is not.
+    /// Returns `false` if this replica has fallen behind while another one is up to date.
     pub(crate) fn can_serve(&self) -> bool {
         self.inner.health.borrow().serving == Serving::Yes
     }
 
-    /// The leader, if this replica is current.
+    /// Returns the leader's ID if this replica is keeping up with it.
     pub(crate) fn leader_if_current(&self) -> Option<ReplicaId> {
         let may_be_stale = self.may_be_stale();
         let status = self.inner.status.borrow();
@@ -47,7 +47,7 @@ impl Handle {
         status.leader()
     }
 
-    /// Updates the health until it is cancelled.
+    /// Continuously recomputes and publishes this replica's health.
     pub(crate) async fn check_health(self) {
         let mut status = self.status();
         let mut table = self.inner.peers.table();
@@ -63,19 +63,19 @@ impl Handle {
             let consensus = status.borrow().clone();
             leaderless_since = holds_since(!consensus.has_leader(), leaderless_since, now);
 
-            // A replica that has not caught up since its start is not ready anyway. It has no
-            // clients to send away, so it counts as current and asks no other replica.
+            // A replica that hasn't caught up since startup isn't ready, so it has no clients to
+            // redirect. Treat it as current to avoid polling peers.
             let is_current = !consensus.caught_up || self.leader_if_current().is_some();
             let should_poll = check.observe(now - started, is_current, consensus.is_leader());
             polling_since = holds_since(should_poll, polling_since, now);
             if let Some(since) = polling_since {
-                // Ask at once, and then with each tick. An answer also wakes this loop, so asking
-                // at each wake-up would send heartbeats without a pause.
+                // Poll immediately and then once per tick. Responses also wake this loop, so
+                // polling on every wakeup would send heartbeats back to back.
                 if is_tick || since == now {
                     self.inner.peers.refresh_table();
                 }
-                // Only answers to heartbeats that were sent since the asking began count. An older
-                // answer may name the leader from before the last election.
+                // Ignore responses to heartbeats sent before polling began, since they may report
+                // the previous leader.
                 if let Some((at, leader)) = self.leader_from_peers()
                     && at >= since
                 {
@@ -98,7 +98,8 @@ impl Handle {
         }
     }
 
-    /// The newest answer of a current replica whose leader is not this one, with its time.
+    /// Returns the time and leader from the latest response by an up-to-date peer, ignoring peers
+    /// that follow this replica.
     fn leader_from_peers(&self) -> Option<(Instant, ReplicaId)> {
         let table = self.inner.peers.table();
         let table = table.borrow();
@@ -118,11 +119,11 @@ impl Handle {
         let before = self.inner.health.borrow().clone();
         match health.serving {
             same if same == before.serving => {}
-            Serving::Yes => info!("this replica serves clients again"),
+            Serving::Yes => info!("this replica is serving clients again"),
             Serving::No { leader } => {
                 warn!(
                     leader = leader.0,
-                    "this replica is behind, and sends its clients to the others"
+                    "this replica has fallen behind; redirecting clients to other replicas"
                 );
             }
         }
@@ -133,14 +134,14 @@ impl Handle {
     }
 }
 
-/// The time since which a condition has held without a break. `earlier` is the result of the last
-/// check. `None` if the condition does not hold now.
+/// Returns when a condition last became true, or `None` if it's currently false. `earlier` is the
+/// previous call's result.
 fn holds_since(holds: bool, earlier: Option<Instant>, now: Instant) -> Option<Instant> {
     if holds { earlier.or(Some(now)) } else { None }
 }
 
-/// Waits until a field of the status that matters for the health differs from `known`. The other
-/// fields change with each command, and would wake the check far too often.
+/// Waits for a health-related status field to differ from `known`. The other fields change with
+/// every command and would cause too many wakeups.
 async fn health_may_change(status: &mut watch::Receiver<ConsensusStatus>, known: &ConsensusStatus) {
     let fields = |status: &ConsensusStatus| {
         (

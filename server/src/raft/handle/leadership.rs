@@ -1,11 +1,13 @@
-//! Runs work only while this replica leads.
+//! Runs leader-only tasks.
 
 use super::Handle;
 use crate::raft::status::ConsensusStatus;
 
 impl Handle {
-    /// Starts `work` with its term each time that this replica becomes the leader and has applied
-    /// the log. The work is dropped when that term ends. Returns when Raft has stopped.
+    /// Runs `work(term)` whenever this replica becomes the leader and has applied all earlier
+    /// entries.
+    ///
+    /// The future is dropped when leadership is lost. Returns once Raft has stopped.
     pub(crate) async fn run_while_leader<F: Future<Output = ()>>(
         &self,
         mut work: impl FnMut(u64) -> F,
@@ -18,7 +20,7 @@ impl Handle {
                 return;
             };
 
-            // Work that returns early is not started again in the same term.
+            // Don't restart work that completes early until the next term.
             let work = async {
                 work(term).await;
                 std::future::pending().await
@@ -29,7 +31,7 @@ impl Handle {
                     .await
                     .is_ok()
             };
-            // The end of the term is polled first, so that the work takes no step after that is
+            // Check for lost leadership first, so that `work` is never polled once the loss is
             // known.
             let continues: bool = tokio::select! {
                 biased;

@@ -1,4 +1,4 @@
-//! Changes members and transfers the leadership.
+//! Membership changes and leadership transfers.
 
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -12,14 +12,14 @@ use crate::raft::conf_change::{Change, LeaderTransferError};
 use crate::raft::request::{Input, Priority, Reply};
 
 impl Handle {
-    /// Changes the members, if this replica leads. Returns false if nothing had to be changed. When
-    /// it returns, a majority of the voters know the change.
+    /// Makes a membership change and waits until a majority of voters know about it. Returns
+    /// `false` if it was already in effect.
     ///
     /// # Errors
     ///
-    /// [`ProposeError::Members`] when the change is refused, and [`ProposeError::NotLeader`] when
-    /// another replica leads. Then nothing was done. After [`ProposeError::Unknown`] the change may
-    /// have been made.
+    /// Returns [`ProposeError::Members`] if the change is rejected, or [`ProposeError::NotLeader`]
+    /// if this replica isn't the leader. In both cases nothing changed. After
+    /// [`ProposeError::Unknown`], the change may have been applied.
     pub async fn change_members(
         &self,
         change: Change,
@@ -30,11 +30,11 @@ impl Handle {
 
         let deadline = Instant::now() + OUTCOME_TIMEOUT;
         let unknown = || ProposeError::Unknown {
-            reason: format!("it was not made within {} s", OUTCOME_TIMEOUT.as_secs()),
+            reason: format!("it did not complete within {} s", OUTCOME_TIMEOUT.as_secs()),
         };
         let applied = match timeout_at(deadline, response).await {
             Ok(Ok(result)) => result?,
-            // Dropped without an answer: the request was never taken from the queue.
+            // A dropped reply channel means that the request was never dequeued.
             Ok(Err(_)) => return Err(self.stopped()),
             Err(_) => return Err(unknown()),
         };
@@ -42,8 +42,8 @@ impl Handle {
             return Ok(false);
         };
 
-        // The answer is sent during a round, and the status is published after it. Callers read the
-        // new members from the status, so wait until the status includes the change.
+        // The reply is sent mid-round, but the status isn't published until the round ends. Wait
+        // for it so that the new membership is visible on return.
         let mut status = self.inner.status.clone();
         let is_published =
             |status: &ConsensusStatus| status.applied >= index || status.fatal.is_some();
@@ -53,7 +53,7 @@ impl Handle {
         }
     }
 
-    /// Transfers the leadership to `to`, or to any other voter. Returns the new leader.
+    /// Transfers leadership to `to`, or to any other voter if `None`, and returns the new leader.
     pub async fn transfer_leadership(
         &self,
         to: Option<ReplicaId>,
@@ -73,7 +73,7 @@ impl Handle {
             let leader = status.leader().filter(|leader| *leader != local_id);
             leader.is_some_and(|leader| to.is_none_or(|to| to == leader))
         });
-        // The guard must not outlive this statement: it cannot cross an await.
+        // Drop the watch guard within this statement, since it can't be held across an await.
         let leader = match timeout(LEADER_TIMEOUT, transferred).await {
             Ok(Ok(status)) => status.leader(),
             Ok(Err(_)) | Err(_) => None,
@@ -82,9 +82,9 @@ impl Handle {
         leader.ok_or(LeaderTransferError::TimedOut { to, after })
     }
 
-    /// Stops this replica, which was removed and is not needed any more.
+    /// Stops this replica after its removal has been confirmed.
     pub fn removed(&self) {
-        // A full queue is no problem: the caller calls this again until the replica has stopped.
+        // Ignore a full queue, since the removal check retries until the replica stops.
         let _ = self.inner.inputs.try_send(Input::Removed);
     }
 }

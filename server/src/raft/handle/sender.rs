@@ -1,12 +1,13 @@
-//! Accepts Raft messages only from members.
+//! Verifies that Raft messages come from cluster members.
 //!
-//! The certificate of a replica is not enough: the replica may have been removed, or never added.
-//! But this replica may have been away while members changed, and a new one may lead. So an unknown
-//! sender also counts if a known member, or the settings of this replica, name it.
+//! A replica certificate isn't sufficient, because its holder may have been removed or never added.
+//! However, this replica may have missed a membership change, and the new member may now be the
+//! leader. An unknown sender is therefore accepted if it appears in the local configuration or a
+//! known member vouches for it.
 //!
-//! All members that this replica knows may have been replaced while it was away. Then none of them
-//! answers, and the unknown sender counts. Otherwise the replica could never return, and a cluster
-//! that needs its vote would have no leader.
+//! An unknown sender is also accepted if no known member responds and they could all have been
+//! replaced while this replica was down. Without this exception the replica could never rejoin, and
+//! a cluster that needs its vote couldn't elect a leader.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -16,15 +17,15 @@ use super::super::message::MessageError;
 use super::Handle;
 use crate::raft::membership::{Sender, could_change_without};
 
-/// The id and the disk id of a sender that is not known as a member, and was accepted.
+/// The replica and disk IDs of an unknown sender that has already been accepted on a stream.
 pub type VerifiedSender = Option<(ReplicaId, u64)>;
 
 impl Handle {
-    /// Checks the sender of Raft messages. Keep `verified` for the next messages of the same stream.
+    /// Verifies the sender of Raft messages. Reuse `verified` across a stream to cache the result.
     ///
     /// # Errors
     ///
-    /// When the sender is no member.
+    /// Returns [`MessageError::NotAMember`] if the sender can't be verified.
     pub async fn check_sender(
         &self,
         sender: (ReplicaId, u64),
@@ -45,16 +46,15 @@ impl Handle {
             )
         };
 
-        // The stream has been checked already.
+        // This sender was already verified earlier in the stream.
         if *verified == Some(sender) {
             return Ok(());
         }
 
-        // The settings may still list a member that was removed, so they do not count for a former
-        // member.
+        // Don't trust the configuration for a former member, since it may predate the removal.
         let is_configured = !was_member && self.inner.peers.is_configured(id);
         if !is_configured {
-            // If no member answers, all of them may have been replaced: see the module's comment.
+            // If no member responds, they may all have been replaced (see the module docs).
             let is_accepted = self.is_known_to_peers(id).await.unwrap_or(may_be_replaced);
             if !is_accepted {
                 return Err(MessageError::NotAMember { from: id });
@@ -64,8 +64,8 @@ impl Handle {
         Ok(())
     }
 
-    /// Whether another member names replica `id` as a voter. Only voters lead or ask for votes.
-    /// `None`: no member answers.
+    /// Returns whether any other member lists `id` as a voter, or `None` if none respond. Learners
+    /// don't matter here because they never lead or request votes.
     async fn is_known_to_peers(&self, id: ReplicaId) -> Option<bool> {
         let peers = &self.inner.peers;
         let members = peers.ids().into_iter().filter(|member| *member != id);

@@ -18,7 +18,7 @@ use crate::raft::request::Input;
 use crate::raft::storage::records::Identity;
 use crate::raft::transport::ReplyTo;
 
-/// Attempts to queue a received snapshot, [`RETRY_BACKOFF`] apart.
+/// Number of attempts to queue a received snapshot, spaced [`RETRY_BACKOFF`] apart.
 const INSTALL_ATTEMPTS: u32 = 100;
 
 impl Handle {
@@ -43,8 +43,8 @@ impl Handle {
         Ok(())
     }
 
-    /// Takes Raft messages from a peer. If the queue is full, they are dropped and counted. Raft
-    /// sends important messages again.
+    /// Queues Raft messages from a peer. If the queue is full, they are dropped and counted, and
+    /// Raft retransmits as needed.
     pub fn step(&self, request: RaftRequest) -> Result<(), DeliverError> {
         let to = Identity {
             replica_id: request.to_replica,
@@ -61,9 +61,9 @@ impl Handle {
             .collect::<Result<Vec<_>, _>>()?;
         let count = messages.len() as u64;
 
-        // A follower may have missed a change of members. So it answers a leader or candidate of
-        // the current or a later term, even if it knows that id with another disk. A leader knows
-        // all members, and answers only their disks.
+        // A follower may have missed a membership change, so it replies to any leader or candidate
+        // with a current or later term, even if the disk ID is unfamiliar. A leader knows the full
+        // membership and only replies to known disks.
         let (term, is_leader) = {
             let status = self.inner.status.borrow();
             (status.term, status.is_leader())
@@ -97,7 +97,7 @@ impl Handle {
         }
     }
 
-    /// Takes a snapshot message that was received by a
+    /// Decodes and queues a snapshot message assembled by a
     /// [`crate::raft::snapshot_receiver::SnapshotReceiver`].
     pub async fn install(&self, from_disk: u64, message: Message) -> Result<(), DeliverError> {
         message::check(&message)?;
@@ -110,8 +110,8 @@ impl Handle {
         let decoded = decoding.await.map_err(|_| self.not_delivered())?;
         let (message, state) = decoded?;
 
-        // Unlike other messages, a snapshot waits for room in the queue. If it were dropped, the
-        // leader would have to send all of it again.
+        // Unlike other messages, a snapshot waits for queue capacity, because dropping it would
+        // force the leader to resend all of it.
         let mut input = Input::Install {
             from_disk,
             message: Box::new(message),
@@ -128,7 +128,7 @@ impl Handle {
         Err(DeliverError::Full)
     }
 
-    /// Checks that the sender of a message is `from`, and its receiver is this replica.
+    /// Checks that `message` was sent by `from` and is addressed to this replica.
     fn check_address(&self, from: ReplicaId, message: Message) -> Result<Message, MessageError> {
         if message.to != self.id().0 {
             return Err(MessageError::Misdirected {

@@ -1,4 +1,4 @@
-//! Messages that are refused, and the encoding of stored values.
+//! Tests for message validation and on-disk encoding stability.
 
 use raft::eraftpb::{ConfState, HardState, Snapshot, SnapshotMetadata};
 
@@ -91,7 +91,7 @@ fn only_message_types_sent_between_replicas_are_accepted() {
 }
 
 #[test]
-fn unknown_entry_type_is_refused() {
+fn unknown_entry_type_is_rejected() {
     let mut message = append();
     message.entries[1].entry_type = 3;
     let expected = MessageError::EntryKind {
@@ -102,7 +102,7 @@ fn unknown_entry_type_is_refused() {
 }
 
 #[test]
-fn gaps_and_impossible_terms_are_refused() {
+fn gaps_and_impossible_terms_are_rejected() {
     let mut gap = append();
     gap.entries.remove(0);
     assert!(rule(gap).contains("entry 11 follows 9"));
@@ -126,7 +126,7 @@ fn gaps_and_impossible_terms_are_refused() {
 }
 
 #[test]
-fn proposal_that_no_replica_could_apply_is_refused() {
+fn proposal_that_no_replica_could_apply_is_rejected() {
     let command = encode_command(&register("catalog", "i1"));
     let id = ProposalId {
         incarnation: 1,
@@ -146,8 +146,8 @@ fn proposal_that_no_replica_could_apply_is_refused() {
         ..Message::default()
     };
     assert!(check(&proposal(0, &command, &id.to_bytes())).is_ok());
-    assert!(rule(proposal(0, &command, b"")).contains("ids"));
-    assert!(rule(proposal(2, &command, &id.to_bytes())).contains("ids"));
+    assert!(rule(proposal(0, &command, b"")).contains("IDs"));
+    assert!(rule(proposal(2, &command, &id.to_bytes())).contains("IDs"));
     let unreadable = Bytes::from_static(b"\xffnewer");
     assert!(rule(proposal(0, &unreadable, &id.to_bytes())).contains("a command"));
     let large = vec![0; COMMAND_BYTES_MAX + 1].into();
@@ -158,7 +158,7 @@ fn proposal_that_no_replica_could_apply_is_refused() {
 }
 
 #[test]
-fn read_message_without_exactly_one_entry_is_refused() {
+fn read_message_without_exactly_one_entry_is_rejected() {
     for msg_type in [15, 16] {
         let message = Message {
             msg_type,
@@ -169,17 +169,17 @@ fn read_message_without_exactly_one_entry_is_refused() {
 }
 
 #[test]
-fn snapshot_without_receiver_or_with_invalid_roles_is_refused() {
+fn snapshot_without_receiver_or_with_invalid_roles_is_rejected() {
     let mut none = snapshot();
     none.snapshot = None;
     assert!(rule(none).contains("metadata"));
     assert!(rule(snapshot_naming(voters(&[]))).contains("at least one"));
     assert!(rule(snapshot_naming(voters(&[2, 3]))).contains("receiver"));
     assert!(rule(snapshot_naming(voters(&[1, 2, 2]))).contains("once"));
-    assert!(rule(snapshot_naming(voters(&[1, 0]))).contains("above 0"));
+    assert!(rule(snapshot_naming(voters(&[1, 0]))).contains("nonzero"));
     let mut twice = voters(&[1, 2]);
     twice.learners = vec![2];
-    assert!(rule(snapshot_naming(twice)).contains("no replica as both voter and learner"));
+    assert!(rule(snapshot_naming(twice)).contains("cannot be both a voter and a learner"));
     let mut learner = voters(&[2, 3]);
     learner.learners = vec![1];
     assert!(check(&snapshot_naming(learner)).is_ok());
@@ -190,20 +190,20 @@ fn snapshot_without_receiver_or_with_invalid_roles_is_refused() {
 }
 
 #[test]
-fn change_of_members_that_raft_cannot_read_is_refused() {
+fn membership_change_that_raft_cannot_read_is_rejected() {
     let with = |data: &'static [u8]| {
         let mut message = append();
         message.entries[1].entry_type = 2;
         message.entries[1].data = Bytes::from_static(data);
         check(&message)
     };
-    // The entry with which Raft ends a joint configuration is empty.
+    // Raft leaves a joint configuration with an empty entry.
     assert!(with(b"").is_ok());
     assert!(matches!(
         with(b"\xff\xff"),
         Err(MessageError::Change { index: 11, .. })
     ));
-    // A step of a kind that is not known, for replica 3.
+    // A step with an unknown change type, for replica 3.
     assert!(matches!(
         with(b"\x12\x04\x08\x07\x10\x03"),
         Err(MessageError::Change { index: 11, .. })

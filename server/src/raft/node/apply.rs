@@ -1,11 +1,12 @@
-//! One round of the Raft node: what to save, what to send before and after it, what to apply.
+//! Turns Raft's `Ready` output into batches to persist and send, then applies committed entries.
 
 use std::mem;
 
 use super::*;
 
 impl Replica {
-    /// The work of the next round. `None` if there is none, or the last batch was not saved yet.
+    /// Returns the next batch, or `None` if there's no work or the previous batch hasn't been saved
+    /// yet.
     pub fn next_batch(&mut self) -> Option<Batch> {
         let has_work = self.node.has_ready() || self.must_save_commit;
         if self.round.is_some() || !has_work {
@@ -19,8 +20,8 @@ impl Replica {
         let entries = ready.take_entries();
         let snapshot = (!ready.snapshot().is_empty()).then(|| ready.snapshot().clone());
 
-        // Raft asks for a sync only for new entries, a snapshot, a term or a vote. A commit index
-        // that covers a change of members must be durable too.
+        // Raft only requires a sync for new entries, snapshots, terms and votes. A commit index
+        // that covers a membership change must also be durable.
         let commits_member_change =
             self.must_save_commit || self.commits_member_change(ready.committed_entries());
         let save = (ready.must_sync() || commits_member_change).then(|| Save {
@@ -38,9 +39,9 @@ impl Replica {
         self.attach_leader_log(&mut messages);
         self.attach_leader_log(&mut messages_after_save);
         if commits_member_change {
-            // No replica may learn of the change before its commit index is on this disk. So the
-            // messages that are usually sent at once also wait for the save, behind those that the
-            // last round held back.
+            // No replica may learn that the change committed until the commit index is on disk.
+            // Defer all messages until after the save, starting with those held back from the last
+            // round.
             let held_back = mem::take(&mut self.messages_awaiting_commit)
                 .into_iter()
                 .chain(messages.drain(..));
@@ -60,15 +61,16 @@ impl Replica {
         Some(batch)
     }
 
-    /// Whether a change of members is committed and its commit index is not on disk yet. A member
-    /// that it removes may stop soon after it learns of the change. If this replica forgot the
-    /// change by then, it would ask that member for its vote.
+    /// Returns whether a membership change has committed beyond the persisted commit index.
+    ///
+    /// A removed member may stop soon after it learns of the change. If this replica then restarted
+    /// and forgot the commit, it would still depend on that member's vote.
     fn commits_member_change(&self, committed: &[Entry]) -> bool {
         let not_saved = self.saved_commit + 1..=self.hard_state.commit;
         let is_leader = self.node.raft.state == StateRole::Leader;
         let is_change = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
-        // A leader announces a commit index before Raft returns all entries up to it, so the leader
-        // also checks the index of its pending change.
+        // A leader can announce a commit index before Raft has returned all the entries it covers,
+        // so also check the pending change's index.
         let commits_pending = is_leader && not_saved.contains(&self.node.raft.pending_conf_index);
         commits_pending
             || committed
@@ -76,11 +78,11 @@ impl Replica {
                 .any(|entry| is_change(entry) && not_saved.contains(&entry.index))
     }
 
-    /// Continues after the last batch was made durable, and applies committed entries.
+    /// Marks the last batch as persisted and applies committed entries.
     ///
     /// # Errors
     ///
-    /// When a committed entry or snapshot cannot be applied. The replica must stop for good.
+    /// Returns a fatal error if a committed entry or snapshot can't be applied.
     pub fn saved(&mut self) -> Result<Effects, FatalError> {
         let mut effects = Effects::default();
         let Some(mut round) = self.round.take() else {
@@ -94,7 +96,7 @@ impl Replica {
             effects.restored = true;
             effects.members_changed = true;
         }
-        // If Raft has ignored the last snapshot message, its content is not needed any more.
+        // Free the decoded snapshot if Raft ignored it.
         self.received_snapshot = None;
 
         self.log_bytes_since_snapshot += round.entries.iter().map(entry_size).sum::<u64>();
@@ -113,7 +115,7 @@ impl Replica {
         self.attach_leader_log(&mut effects.messages);
         committed.append(&mut light.take_committed_entries());
         if self.commits_member_change(&committed) {
-            // The messages wait for the next batch, which writes the commit index.
+            // Hold these messages until the next batch has persisted the commit index.
             self.must_save_commit = true;
             self.messages_awaiting_commit.append(&mut effects.messages);
         }
@@ -160,8 +162,8 @@ impl Replica {
             index: entry.index,
             source,
         })?;
-        // An empty entry, such as the first one of a new leader, has no command. Neither has a
-        // proposal that was appended in a later term than its own. Both only advance the position.
+        // Empty entries (such as a new leader's first) and proposals from an earlier term only
+        // advance the applied position.
         let Some(command) = command else {
             self.registry.skip(at);
             return Ok(());

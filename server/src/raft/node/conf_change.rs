@@ -1,14 +1,13 @@
-//! Membership changes: checked by the leader, applied by every replica.
+//! Validates membership changes on the leader and applies them on every replica.
 //!
-//! [`Replica::propose_change`] accepts one change at a time. To move a vote from one member to
-//! another, Raft uses a joint configuration: both the old and the new voters must agree. The
-//! leader, or the next one, ends it automatically.
+//! [`Replica::propose_change`] accepts one change at a time. Replacing a voter uses a joint
+//! configuration, which requires majorities of both the old and new voters. The leader or its
+//! successor leaves that configuration automatically.
 //!
-//! A change is complete when a majority of the new voters have its commit index on disk. A replica
-//! without that commit index counts votes by the old members. If the leader failed then, the others
-//! might not reach a majority of the old voters. The new configuration must tolerate that failure.
-//! So the leader appends an empty entry when it has applied a change. A replica that stores this
-//! entry also stores that the change before it is committed.
+//! A change isn't complete until a majority of the new voters have persisted its commit index.
+//! Before that, they may count votes against the old configuration and be unable to elect a leader
+//! if the current one fails. The leader therefore appends an empty entry after applying a change,
+//! since persisting that entry also persists the commit index.
 
 use std::collections::BTreeMap;
 
@@ -23,26 +22,26 @@ use crate::raft::conf_change::{
 use trimtab_registry::event::Event;
 use trimtab_registry::text::Identity;
 
-/// A change of members that has passed the leader's checks.
+/// A membership change that has passed the leader's checks.
 struct CheckedChange {
-    /// What Raft does, and to which replica.
+    /// Each Raft operation and the replica it applies to.
     steps: Vec<(ConfChangeType, ReplicaId)>,
-    /// The members that the change adds, by id.
+    /// The members being added.
     added: BTreeMap<ReplicaId, Member>,
 }
 
-/// A change that this leader has applied, until a majority has stored that it is committed. See
+/// A change that this leader has applied, but whose commit a majority hasn't persisted yet. See
 /// [`Replica::confirm_change`].
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedChange {
-    /// The proposals of the change, and the index at which each was applied.
+    /// The change's proposals and the index at which each was applied.
     proposals: Vec<(ProposalId, u64)>,
-    /// The index of the empty entry after the change.
+    /// The index of the empty entry that confirms the change, once appended.
     confirmed_by: Option<u64>,
 }
 
 impl Replica {
-    /// The members, and which of them vote.
+    /// Returns the members and their Raft roles.
     pub fn members(&self) -> &Arc<Members> {
         &self.members
     }
@@ -51,7 +50,7 @@ impl Replica {
         &self.members.membership
     }
 
-    /// Voters and learners. In a joint configuration also the old voters.
+    /// Returns the voters and learners, including outgoing voters in a joint configuration.
     pub fn roles(&self) -> &ConfState {
         &self.members.roles
     }
@@ -60,20 +59,23 @@ impl Replica {
         self.members.voters().eq([self.id()]) && !self.members.is_joint()
     }
 
-    /// Whether a change of members is in progress. A new leader may not know it exactly.
+    /// Returns whether a membership change is in progress. A newly elected leader may
+    /// conservatively return `true`.
     pub fn is_changing(&self) -> bool {
         self.node.raft.has_pending_conf()
             || self.members.is_joint()
             || self.unconfirmed_change.is_some()
     }
 
-    /// Appends a change of members. When it is complete, [`Effects::changed`] contains this id,
-    /// unless this replica loses the leadership first.
+    /// Appends a membership change to the log.
+    ///
+    /// Once the change completes, `proposal_id` is reported in [`Effects::changed`], unless this
+    /// replica loses leadership first.
     ///
     /// # Errors
     ///
-    /// When this replica does not lead, another change is in progress, or a check refuses the
-    /// change. Then nothing was done.
+    /// Fails without changing the membership if this replica isn't the leader, another change is in
+    /// progress, or the change is invalid.
     pub fn propose_change(
         &mut self,
         proposal_id: ProposalId,
@@ -99,7 +101,8 @@ impl Replica {
             }
             Change::RemoveDisk { .. } => None,
         };
-        // A check returns `None` if the change was made before, so a request can be repeated.
+        // The checks return `None` if the change is already in effect, which makes retries
+        // idempotent.
         let Some(CheckedChange { steps, added }) = checked else {
             return Ok(ChangeProposal::Unchanged);
         };
@@ -117,8 +120,8 @@ impl Replica {
         message.set_entries(vec![entry]);
         self.node.step(message).map_err(|_| ChangeError::Full)?;
 
-        // If another change is pending, Raft appends an empty entry instead and reports no error.
-        // Only the index of the pending change shows whether the new entry is this change.
+        // If another change is pending, Raft silently appends an empty entry instead. The only way
+        // to tell is to check `pending_conf_index`.
         if self.node.raft.pending_conf_index == self.last_index() {
             Ok(ChangeProposal::Appended)
         } else {
@@ -126,9 +129,10 @@ impl Replica {
         }
     }
 
-    /// Transfers the leadership to `to`, or to the voter with the longest log among those that are
-    /// reachable. The transfer ends when another replica leads, or silently after an election
-    /// timeout. Does nothing if `to` is this replica.
+    /// Starts transferring leadership to `to`, or to the most up-to-date reachable voter if `None`.
+    ///
+    /// The transfer is silently abandoned after an election timeout. Does nothing if `to` is this
+    /// replica.
     pub fn transfer_leadership(
         &mut self,
         to: Option<ReplicaId>,
@@ -150,7 +154,8 @@ impl Replica {
         Ok(())
     }
 
-    /// The voter that takes over the leadership.
+    /// Returns the best voter to take over as leader, preferring reachable voters and then the
+    /// longest log.
     pub(super) fn successor(&self) -> Option<ReplicaId> {
         self.members
             .voters()
@@ -158,8 +163,8 @@ impl Replica {
             .max_by_key(|id| (self.peer_activity.is_reachable(*id), self.matched(*id)))
     }
 
-    /// The number of entries that a member lacks, as far as this leader knows. A member of which
-    /// the leader knows nothing lacks the whole log.
+    /// Returns how many entries a member is behind this leader. If its progress is unknown, that's
+    /// the entire log.
     pub fn lag_of(&self, id: ReplicaId) -> u64 {
         self.last_index().saturating_sub(self.matched(id))
     }
@@ -217,7 +222,7 @@ impl Replica {
             return Err(ChangeError::NotAMember { id });
         }
         if voters.contains(&id) {
-            // The request is a repetition, unless the voter that it replaces is still a member.
+            // Treat the request as a retry, unless the voter it replaces is still a member.
             let replaces_member =
                 replacing.is_some_and(|replaced| self.membership().get(replaced).is_some());
             if replaces_member {
@@ -313,7 +318,7 @@ impl Replica {
         })
     }
 
-    /// Applies a committed change. From now on Raft counts votes by the new members.
+    /// Applies a committed change, after which Raft counts votes against the new configuration.
     pub(super) fn apply_change(
         &mut self,
         entry: &Entry,
@@ -321,7 +326,7 @@ impl Replica {
     ) -> Result<(), FatalError> {
         let index = entry.index;
         if entry.get_entry_type() != EntryType::EntryConfChangeV2 {
-            let reason = "it has the older form, which was never written".to_owned();
+            let reason = "unsupported legacy ConfChange format".to_owned();
             return Err(FatalError::MembershipChange { index, reason });
         }
 
@@ -354,14 +359,16 @@ impl Replica {
             if let Some(proposal_id) = proposal_id {
                 unconfirmed_change.proposals.push((proposal_id, index));
             }
-            // Only an empty entry that is appended after this change can confirm it.
+            // Only an empty entry appended after this change can confirm it.
             unconfirmed_change.confirmed_by = None;
         }
         Ok(())
     }
 
-    /// Makes a majority of the voters store that the applied change is committed. For a new leader
-    /// its first entry is enough: it follows all changes that the leader had applied.
+    /// Appends an empty entry after an applied change, and completes the change once that entry is
+    /// applied.
+    ///
+    /// A new leader's first entry does the same job for any changes it had already applied.
     pub(super) fn confirm_change(&mut self, effects: &mut Effects) {
         if self.role() != Role::Leader {
             self.unconfirmed_change = None;
@@ -373,16 +380,16 @@ impl Replica {
             return;
         };
         match change.confirmed_by {
-            // Raft ends a joint configuration with another change. The empty entry must follow that
-            // one.
+            // Raft appends a second change to leave the joint configuration, and the empty entry
+            // must come after it.
             None if self.members.is_joint() => {}
             None => {
                 let mut message = Message::default();
                 message.set_msg_type(MessageType::MsgPropose);
                 message.from = self.node.raft.id;
                 message.set_entries(vec![Entry::default()]);
-                // Raft refuses the entry during a transfer of the leadership. Then the first entry
-                // of the next leader confirms the change, or a later round tries again.
+                // Raft drops proposals during a leadership transfer. In that case, either the next
+                // leader's first entry confirms the change or a later round retries.
                 if self.node.step(message).is_ok() {
                     change.confirmed_by = Some(self.node.raft.raft_log.last_index());
                 }
@@ -395,15 +402,15 @@ impl Replica {
         }
     }
 
-    /// Ends the leadership of a leader that was removed: Raft cannot continue with a leader that is
-    /// not a member. Another voter starts an election at once.
+    /// Steps down after this leader has been removed, and tells another voter to campaign
+    /// immediately. Raft doesn't support a leader that isn't a member.
     pub(super) fn step_down(&mut self, effects: &mut Effects) {
         if self.role() != Role::Leader {
             return;
         }
 
-        // While other messages wait for the commit index to be written, the resignation waits
-        // behind them. The successor should learn of the commit before it starts its election.
+        // Queue `MsgTimeoutNow` behind any messages waiting for the commit index to be persisted,
+        // so that the successor learns of the commit before it campaigns.
         let timeout_now = self.timeout_now();
         let outgoing = if self.must_save_commit {
             &mut self.messages_awaiting_commit
@@ -423,14 +430,14 @@ impl Replica {
         self.members = Arc::new(Members::new(membership, roles));
     }
 
-    /// Whether this replica was removed. It runs until [`crate::raft::removal`] allows it to stop,
-    /// because others may still need its vote.
+    /// Returns whether this replica has been removed. Peers may still need its vote, so it keeps
+    /// running until [`crate::raft::removal`] allows it to stop.
     pub fn is_removed(&self) -> bool {
         let membership = self.membership();
         !membership.is_empty() && !membership.has(self.id(), self.disk_id)
     }
 
-    /// Stops the replica when a snapshot does not name it as a member.
+    /// Returns a fatal error if the loaded snapshot doesn't list this replica as a member.
     pub(super) fn check_membership(&self) -> Result<(), FatalError> {
         let id = self.id();
         if self.is_removed() {

@@ -1,28 +1,28 @@
-//! Detects that the committed entries of this replica contradict the log of a leader.
+//! Detects conflicts between this replica's committed entries and a leader's log.
 //!
-//! Raft assumes that disks keep what they acknowledged. After a start from an old copy of a data
-//! directory, a leader may lack committed entries. The `raft` crate does not notice that. So each
-//! message of a leader describes its log ([`LeaderLog`]), and the receiver compares that with its
-//! own.
+//! Raft assumes that acknowledged writes are never lost. If a replica is started from an old copy
+//! of its data directory, a leader can be missing committed entries without the `raft` crate
+//! noticing. To catch this, leaders attach a log summary ([`LeaderLog`]) to their messages, and
+//! receivers compare it with their own log.
 //!
-//! A difference does not show which of the two has the majority. So the receiver first only ignores
-//! that leader, which is always safe in Raft. A leader that the majority ignores steps down within
-//! two election timeouts. If the leader keeps sending for twice that time, it has a quorum without
-//! this replica, and this replica stops.
+//! A mismatch doesn't reveal which side has the majority, so at first the receiver just ignores
+//! that leader, which is always safe in Raft. A leader ignored by a majority steps down within two
+//! election timeouts. One that keeps sending for twice that long must have a quorum without this
+//! replica, so this replica stops.
 
 use raft::eraftpb::LeaderLog;
 
 use super::*;
 
-/// A replica stops after it has ignored one leader for this number of election timeouts.
+/// Number of election timeouts for which a replica ignores an active leader before stopping.
 const STOP_AFTER_TIMEOUTS: usize = 4;
 
-/// A difference is forgotten after this number of election timeouts without a message of that
-/// leader: a minute.
+/// Number of election timeouts without a message from the ignored leader before the mismatch is
+/// forgotten (one minute by default).
 const FORGET_AFTER_TIMEOUTS: usize = 120;
 
-/// A log that is too short is reported after messages in this number of ticks. One message may just
-/// be late.
+/// Number of ticks in which a leader must show a short log before it's reported, since a single
+/// message may simply be delayed.
 const REPORT_AFTER_TICKS: usize = 3;
 
 /// A leader and its term.
@@ -41,11 +41,11 @@ impl Leadership {
     }
 }
 
-/// The results of comparing this log with those of leaders.
+/// Tracks which leaders' logs match or conflict with the local log.
 #[derive(Debug)]
 pub(super) struct Divergence {
     election_ticks: usize,
-    /// The last leader from which a message was accepted.
+    /// The last leader whose message was accepted.
     accepted: Option<Leadership>,
     ignored: Option<IgnoredLeader>,
 }
@@ -55,8 +55,8 @@ pub(super) struct Divergence {
 struct IgnoredLeader {
     leadership: Leadership,
     mismatch: LogMismatch,
-    /// The number of ticks in which the leader sent messages. Time without messages says nothing
-    /// about its quorum.
+    /// Number of ticks in which the leader sent a message. Idle ticks don't count because they
+    /// aren't evidence of a quorum.
     active_ticks: usize,
     /// Ticks since the leader's last message.
     idle_ticks: usize,
@@ -64,11 +64,9 @@ struct IgnoredLeader {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LogMismatch {
-    /// The leader has other entries than those that are committed here. This holds for its whole
-    /// term.
+    /// The leader's entries differ from those committed here. This can't resolve within its term.
     ConflictingEntries,
-    /// The leader's log ends before the entries that are committed here. Its next message may show
-    /// more.
+    /// The leader's log ends before the local commit index. A later message may show a longer log.
     ShortLog,
 }
 
@@ -95,7 +93,7 @@ impl Divergence {
             .take_if(|ignored| ignored.leadership == leadership);
     }
 
-    /// Records an ignored message. Returns whether its sender has kept a quorum without this
+    /// Records an ignored message and returns whether its sender has kept a quorum without this
     /// replica.
     fn ignore(&mut self, leadership: Leadership, mismatch: LogMismatch) -> bool {
         self.ignored
@@ -108,7 +106,7 @@ impl Divergence {
         });
 
         ignored.mismatch = mismatch;
-        // Only the first message of a tick counts, so that the count measures time.
+        // Count at most one message per tick, so that the counter measures time.
         if ignored.idle_ticks > 0 {
             ignored.active_ticks += 1;
         }
@@ -124,8 +122,8 @@ impl Divergence {
 }
 
 impl Replica {
-    /// The leader whose log contradicted the committed entries of this replica within the last
-    /// minute.
+    /// Returns the leader whose log recently conflicted with this replica's committed entries, if
+    /// any.
     pub fn contradicted_by(&self) -> Option<ReplicaId> {
         let ignored = self.divergence.ignored.as_ref()?;
         let is_certain = ignored.mismatch == LogMismatch::ConflictingEntries
@@ -133,11 +131,11 @@ impl Replica {
         is_certain.then_some(ignored.leadership.leader)
     }
 
-    /// Adds the description of this log to the messages that this replica sends as a leader.
+    /// Attaches a summary of this leader's log to outgoing appends, snapshots and heartbeats.
     pub(super) fn attach_leader_log(&self, messages: &mut [Message]) {
         for message in messages {
-            // The hash must end at an entry that the receiver probably has, or the receiver cannot
-            // compare it. Hashes exist only for applied entries.
+            // Pick an index that the receiver probably has, so that it can compare hashes. Only
+            // applied entries are hashed.
             let index = match message.get_msg_type() {
                 MessageType::MsgAppend | MessageType::MsgSnapshot => message.index,
                 MessageType::MsgHeartbeat => message.commit,
@@ -152,14 +150,15 @@ impl Replica {
         }
     }
 
-    /// Compares the log of a message's sender with this one. Returns whether Raft may take the
-    /// message.
+    /// Compares the sender's log with the local log and returns whether to pass the message to
+    /// Raft.
     ///
     /// # Errors
     ///
-    /// When this replica must stop.
+    /// Returns [`FatalError::Diverged`] if a conflicting leader has kept its quorum.
     pub(super) fn compare_logs(&mut self, message: &Message) -> Result<bool, FatalError> {
-        // A leader of an earlier term may lack committed entries. Raft refuses its messages.
+        // A leader from an earlier term can legitimately be missing committed entries, and Raft
+        // rejects its messages anyway.
         let log = match message.leader_log {
             Some(log) if message.term >= self.term() => log,
             _ => return Ok(true),
@@ -187,7 +186,8 @@ impl Replica {
             tracing::error!(
                 leader = leader.0,
                 commit = self.commit(),
-                "the leader's log contradicts the committed entries of this replica; it ignores that leader"
+                "ignoring the leader because its log conflicts with this replica's committed \
+                 entries"
             );
         }
         Ok(false)
@@ -198,8 +198,8 @@ impl Replica {
         let hashes = log.hash.zip(self.log_hashes.at(log.hash_index));
         let has_other_hash =
             hashes.is_some_and(|(leader_hash, local_hash)| leader_hash != local_hash);
-        // Only the hashes of recent entries are kept, but the log may still have the term of an
-        // older one. So the term of the entry that an append follows is compared too.
+        // Hashes are only kept for recent entries, but the log may go back further, so also compare
+        // the term of the entry preceding an append.
         let follows_other_term = message.get_msg_type() == MessageType::MsgAppend
             && message.index <= self.applied()
             && self
@@ -214,7 +214,7 @@ impl Replica {
             return Some(LogMismatch::ConflictingEntries);
         }
 
-        // After the first accepted message, a short log only means that the message was overtaken.
+        // Once a leader has been accepted, a short log only indicates an out-of-order message.
         let is_new = self.divergence.accepted != Some(leadership);
         (is_new && log.last_index < self.commit()).then_some(LogMismatch::ShortLog)
     }

@@ -1,35 +1,35 @@
-//! Starts an election at once when the leader's process has ended, without the election timeout.
+//! Skips the election timeout when the leader's process has exited.
 //!
-//! When a process is killed, its kernel refuses connections to it. A replica that detects this
-//! calls [`Replica::report_process_exited`], and forgets the leader. Then the voters start elections
-//! in turn, one per tick, so that two of them rarely compete in one term.
+//! After a process dies, its kernel refuses connections to the port. A replica that sees this calls
+//! [`Replica::report_process_exited`] and forgets the leader. Voters then take turns campaigning,
+//! one per tick, which makes split votes rare.
 //!
-//! This is not needed for safety. An election needs the votes of a quorum, and a voter that still
-//! receives heartbeats gives none before its timeout. A wrong or late report costs a few messages,
-//! and the leader's next heartbeat ends it.
+//! This optimization doesn't affect safety. An election still needs a quorum, and voters that are
+//! receiving heartbeats withhold their votes. A false or late report only costs a few messages
+//! until the leader's next heartbeat.
 
 use super::*;
 
-/// How often each voter tries before it leaves the election to the usual timeout. On a busy machine
-/// the others may learn late that the leader is gone, and refuse their votes until then.
+/// Number of times each voter campaigns before falling back to the normal timeout. Busy peers may
+/// be slow to notice that the leader is gone, and withhold their votes until they do.
 const TURNS: u32 = 8;
 
-/// The state since the leader's process ended.
+/// The state of a fast election in progress.
 #[derive(Debug)]
 pub(super) struct FastElection {
-    /// The term of that leader.
+    /// The exited leader's term.
     term: u64,
-    /// The number of voters without that leader.
+    /// Number of voters, excluding the exited leader.
     voters: u32,
-    /// The position of this replica among those voters, ordered by id. It decides which ticks are
-    /// the turns of this replica.
+    /// This replica's position among the remaining voters in ID order, which determines when it
+    /// campaigns.
     rank: u32,
-    /// The ticks since the end of the leader's process was reported.
+    /// Ticks since the leader's exit was reported.
     ticks: u32,
 }
 
 impl Replica {
-    /// Must be called when the process of a peer has ended: nothing listens at its address.
+    /// Reports that a peer's process has exited, meaning that nothing is listening at its address.
     pub fn report_process_exited(&mut self, peer: ReplicaId) {
         self.peer_activity.message_lost(peer);
         let is_follower = self.role() == Role::Follower && self.node.raft.leader_id == peer.0;
@@ -38,12 +38,12 @@ impl Replica {
         }
 
         let term = self.term();
-        // Forget the leader, because Raft gives no vote while it has a recent one. The term stays
-        // the same, so Raft keeps the vote that this replica gave in it.
+        // Forget the leader, since Raft won't grant votes while it has a recent one. Keeping the
+        // same term preserves any vote already cast.
         self.node.raft.become_follower(term, INVALID_ID);
-        tracing::info!(leader = peer.0, term, "the leader's process has ended");
+        tracing::info!(leader = peer.0, term, "the leader's process has exited");
 
-        // A learner cannot be elected, so it has no turn.
+        // Learners can't be elected, so they don't campaign.
         if !self.node.raft.promotable() {
             return;
         }
@@ -60,7 +60,7 @@ impl Replica {
         self.campaign_in_turn();
     }
 
-    /// Advances the time since the leader's process ended by one tick.
+    /// Advances the fast election by one tick, if one is in progress.
     pub(super) fn tick_fast_election(&mut self) {
         if let Some(fast_election) = &mut self.fast_election {
             fast_election.ticks += 1;

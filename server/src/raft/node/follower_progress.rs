@@ -1,27 +1,27 @@
-//! Detects followers that lack committed entries and store no new ones.
+//! Detects followers that are behind the commit index and not making progress.
 
 use std::collections::BTreeMap;
 
 use super::*;
 
-/// A follower is reported after this number of election timeouts without progress: 10 seconds.
+/// Number of default election timeouts without progress before a follower is reported (10 seconds).
 const STUCK_AFTER_TIMEOUTS: usize = 20;
 
-/// The followers that lack committed entries. Empty unless this replica leads.
+/// Tracks followers that are behind the commit index. Only populated on the leader.
 #[derive(Debug)]
 pub(super) struct FollowerProgress {
-    /// The number of ticks without progress after which a follower counts as stuck.
+    /// Number of ticks without progress before a follower is considered stuck.
     ticks_max: usize,
-    /// The followers that lacked committed entries at the last tick, by id.
+    /// The followers that were behind as of the last tick.
     behind: BTreeMap<ReplicaId, LaggingFollower>,
 }
 
-/// How far a follower that lacks committed entries has come, and how long it has stayed there.
+/// A lagging follower's position and how long it has been there.
 #[derive(Debug)]
 struct LaggingFollower {
-    /// The last index that the follower is known to have stored.
+    /// The highest index known to be replicated to the follower.
     matched: u64,
-    /// The ticks since `matched` last changed, or since the follower fell behind.
+    /// Ticks since `matched` last changed or the follower fell behind.
     ticks_without_progress: usize,
 }
 
@@ -35,8 +35,8 @@ impl FollowerProgress {
 }
 
 impl Replica {
-    /// The members that lack committed entries, and have stored none for a long time. Empty unless
-    /// this replica leads.
+    /// Returns the followers that are behind the commit index and have made no progress for 10
+    /// seconds. Empty unless this replica is the leader.
     pub fn stuck_followers(&self) -> Vec<ReplicaId> {
         let FollowerProgress { ticks_max, behind } = &self.follower_progress;
         behind
@@ -46,11 +46,10 @@ impl Replica {
             .collect()
     }
 
-    /// Counts one tick for each follower that is behind and has stored nothing since the last tick.
+    /// Updates how long each lagging follower has gone without progress.
     pub(super) fn tick_follower_progress(&mut self) {
-        // Taking the map also resets it. Only followers that are still behind are inserted again
-        // below, so a follower that has caught up or was removed is forgotten. A replica that has
-        // lost the leadership forgets all followers.
+        // Rebuild the map from scratch. This drops followers that caught up or were removed, and
+        // clears it entirely after a loss of leadership.
         let before = std::mem::take(&mut self.follower_progress.behind);
         if self.role() != Role::Leader {
             return;

@@ -1,19 +1,20 @@
-//! Detects that this follower gets heartbeats but no entries, as during a long snapshot transfer.
+//! Detects when this follower receives heartbeats but no entries, such as during a long snapshot
+//! transfer.
 
 use super::*;
 
 #[derive(Debug, Default)]
 pub(super) struct LocalProgress {
-    /// The last index of the leader, by its last message.
+    /// The leader's last log index, as of its latest message.
     pub(super) leader_index: u64,
-    /// The last index of this replica at the last tick.
+    /// The local last log index, as of the previous tick.
     index: u64,
-    /// The ticks for which `index` has been below `leader_index` without a change.
+    /// Number of ticks that `index` has been stalled below `leader_index`.
     ticks: usize,
 }
 
 impl Replica {
-    /// Whether the leader has more entries, and this replica has stored none for an election
+    /// Returns whether this replica is behind the leader and has made no progress for an election
     /// timeout.
     pub fn is_stuck(&self) -> bool {
         self.local_progress.ticks >= self.node.raft.election_timeout()

@@ -1,4 +1,4 @@
-//! Decides when to take a snapshot, and installs snapshots of the leader.
+//! Decides when to take a snapshot, and installs snapshots from the leader.
 
 use std::time::Duration;
 
@@ -7,17 +7,18 @@ use raft::eraftpb::SnapshotMetadata;
 
 use super::*;
 
-/// A snapshot below this size costs little, so the number of new entries alone decides when it is
-/// taken.
+/// Snapshots below this size are cheap enough to be triggered by entry count alone.
 const SMALL_SNAPSHOT_BYTES_MAX: u64 = 1 << 20;
 
-/// A larger snapshot is taken when the log has grown by a quarter of its size. So each byte of a
-/// change costs four bytes of snapshots, at any number of instances. The log adds a quarter to
-/// memory and restart time.
+/// Large snapshots are only retaken once the log has grown to a quarter of their size.
+///
+/// This keeps write amplification at about 4x regardless of the number of instances, at the cost of
+/// 25% more memory and restart time.
 const LOG_SIZE_DIVISOR: u64 = 4;
 
-/// Even a quiet cluster takes snapshots this often. If a replica crashes and restarts as a newer
-/// release, whatever isn't in a snapshot is replayed under that release's rules.
+/// Interval between periodic snapshots, which even a mostly idle cluster takes. If a replica
+/// crashes and restarts as a newer release, anything not in a snapshot is replayed under that
+/// release's rules.
 pub(super) const SNAPSHOT_TICKS: usize = ticks_in(Duration::from_secs(5 * 60));
 
 impl Replica {
@@ -26,7 +27,7 @@ impl Replica {
         self.ticks_to_snapshot = 0;
     }
 
-    /// The content of a snapshot to encode, if one is due.
+    /// Returns the state to snapshot, if a snapshot is due.
     pub fn due_snapshot(&self) -> Option<SnapshotJob> {
         let new_entries = self.applied().saturating_sub(self.snapshot_index());
         let last_bytes = self.snapshot_bytes();
@@ -38,8 +39,8 @@ impl Replica {
             || self.log_bytes_since_snapshot >= LOG_BYTES_MAX
             || self.node.store().needs_newer_snapshot();
 
-        // A removed replica takes no snapshot. The snapshot would not name it as a member, so the
-        // replica could not start again (`check_membership`) while the others still need its vote.
+        // A removed replica must not take a snapshot. It wouldn't be listed as a member, so
+        // `check_membership` would prevent a restart while peers still need its vote.
         if !is_due || new_entries == 0 || self.round.is_some() || self.is_removed() {
             return None;
         }
@@ -51,17 +52,18 @@ impl Replica {
         })
     }
 
-    /// Whether a follower is receiving a snapshot. The follower then needs the entries after that
-    /// snapshot. If the log were cut meanwhile, the follower would need the next snapshot, and
-    /// might never catch up.
+    /// Returns whether a follower is receiving a snapshot.
+    ///
+    /// The follower will need the entries after that snapshot. Compacting them would force another
+    /// transfer, and it might never catch up.
     fn is_sending_snapshot(&self) -> bool {
         let mut followers = self.node.raft.prs().iter();
         self.role() == Role::Leader
             && followers.any(|(_, progress)| progress.state == ProgressState::Snapshot)
     }
 
-    /// The position up to which the log can be cut when this snapshot is durable. `None` if there
-    /// is a newer snapshot by now.
+    /// Returns the compaction to perform once `snapshot` is durable, or `None` if a newer snapshot
+    /// has superseded it.
     pub fn compaction(
         &self,
         snapshot: SnapshotMetadata,
@@ -85,7 +87,7 @@ impl Replica {
         }))
     }
 
-    /// Replaces snapshot and log in memory after the compaction became durable.
+    /// Applies a persisted compaction to the in-memory log.
     pub fn compacted(&mut self, compaction: Compaction) {
         let index = compaction.snapshot.index;
         let log = self.node.mut_store();
@@ -98,8 +100,8 @@ impl Replica {
         self.ticks_to_snapshot = SNAPSHOT_TICKS;
     }
 
-    /// Takes a snapshot message together with its content, decoded by `read_message`. Decoding a
-    /// large snapshot takes seconds, in which this thread could not answer.
+    /// Processes a snapshot message whose state was already decoded by `read_message`. Decoding a
+    /// large snapshot here would block the Raft thread for seconds.
     pub fn step_snapshot(
         &mut self,
         disk_id: u64,
@@ -116,8 +118,7 @@ impl Replica {
 
     pub(super) fn install(&mut self, snapshot: Snapshot) -> Result<(), FatalError> {
         let index = snapshot.get_metadata().index;
-        // The content was decoded when the message arrived. It is decoded again only if the stored
-        // content belongs to another snapshot.
+        // Reuse the state decoded on arrival, unless it belongs to a different snapshot.
         let is_same = |state: &State| state.registry.applied().index == index;
         let state = match self.received_snapshot.take().filter(is_same) {
             Some(state) => state,
@@ -136,7 +137,7 @@ impl Replica {
     }
 }
 
-/// Decodes the content of a leader's snapshot message.
+/// Decodes the state in a leader's snapshot message.
 pub(in crate::raft) fn read_message(message: &Message) -> Result<State, MessageError> {
     read_snapshot(message.get_snapshot()).map_err(|error| MessageError::Malformed {
         kind: "a snapshot",
@@ -145,7 +146,7 @@ pub(in crate::raft) fn read_message(message: &Message) -> Result<State, MessageE
     })
 }
 
-/// Decodes a snapshot, and checks it against the members that Raft counts.
+/// Decodes a snapshot and checks that its membership matches its Raft configuration.
 pub(super) fn read_snapshot(snapshot: &Snapshot) -> Result<State, EntryError> {
     let metadata = snapshot.get_metadata();
     if metadata.index == 0 {

@@ -1,4 +1,4 @@
-//! Tests of several Raft nodes, without time, threads or a network.
+//! Multi-node Raft tests that run without a clock, threads or a network.
 
 mod cadence;
 mod cluster;
@@ -34,7 +34,7 @@ fn proposals_of_elected_leader_are_applied_on_all_replicas() {
 }
 
 #[test]
-fn long_election_timeout_keeps_a_silent_leader_and_does_not_delay_the_first_election() {
+fn long_election_timeout_tolerates_a_stalled_leader_without_delaying_startup() {
     const ELECTION_TICKS: usize = 1_000;
     let mut cluster = Cluster::new(3, 1_000, 100);
     for id in 1..=3 {
@@ -56,8 +56,8 @@ fn long_election_timeout_keeps_a_silent_leader_and_does_not_delay_the_first_elec
 }
 
 #[test]
-fn long_election_timeout_elects_a_leader_although_each_message_is_slow() {
-    // Twice as long as an election may take with the default timeout.
+fn long_election_timeout_elects_a_leader_despite_slow_messages() {
+    // Twice the longest default election timeout.
     const DELAY_TICKS: usize = 40;
     let mut cluster = Cluster::new(3, 1_000, 100);
     for id in 1..=3 {
@@ -80,7 +80,7 @@ fn long_election_timeout_elects_a_leader_although_each_message_is_slow() {
 }
 
 #[test]
-fn single_replica_leads_and_commits_at_once() {
+fn single_replica_commits_immediately() {
     let mut cluster = Cluster::new(1, 1_000, 100);
     cluster.elect(1);
     cluster.propose_all(1, 1..=3);
@@ -91,7 +91,7 @@ fn single_replica_leads_and_commits_at_once() {
 }
 
 #[test]
-fn proposal_through_follower_is_applied_everywhere_and_none_is_taken_without_leader() {
+fn follower_forwards_proposals_only_when_there_is_a_leader() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.settle();
     assert_eq!(cluster.propose(1, 1), Err(ProposalDropped::NoLeader));
@@ -109,7 +109,7 @@ fn proposal_through_follower_is_applied_everywhere_and_none_is_taken_without_lea
     );
 }
 
-/// A leader that was paused finds old proposals in its queue when it continues.
+/// A leader that resumes after a pause can find stale proposals in its queue.
 #[test]
 fn late_proposal_has_no_effect_in_a_later_term() {
     let mut cluster = Cluster::new(3, 1_000, 100);
@@ -154,7 +154,7 @@ fn proposals_of_a_round_share_one_message() {
             (proposal_id, encode_command(&command))
         })
         .collect();
-    cluster.at(1).propose(commands).expect("it leads");
+    cluster.at(1).propose(commands).expect("should be the leader");
     let batch = cluster.at(1).next_batch().expect("there is work");
     let appends: Vec<usize> = batch.messages.iter().map(|m| m.entries.len()).collect();
     assert_eq!(appends, [50, 50]);
@@ -165,7 +165,7 @@ fn proposals_of_a_round_share_one_message() {
 fn follower_acknowledges_entries_only_after_they_are_saved() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
-    cluster.propose(1, 1).expect("it leads");
+    cluster.propose(1, 1).expect("should be the leader");
     cluster.work(1);
     let append = cluster
         .in_flight
@@ -173,12 +173,12 @@ fn follower_acknowledges_entries_only_after_they_are_saved() {
         .find(|message| message.to == 2)
         .cloned()
         .expect("an append");
-    cluster.at(2).step(11, append).expect("is taken");
+    cluster.at(2).step(11, append).expect("is accepted");
     let batch = cluster.at(2).next_batch().expect("there is work");
     assert!(batch.messages.is_empty());
     assert!(batch.save.is_some());
     assert_eq!(batch.messages_after_save.len(), 1);
-    // Until it is saved there is nothing else to do.
+    // No further batch is available until this one is saved.
     assert!(cluster.at(2).next_batch().is_none());
 }
 
@@ -211,7 +211,7 @@ fn follower_far_behind_catches_up_by_snapshot() {
     cluster.assert_converged();
     assert_eq!(cluster.members[&3].restores, 1);
     assert_eq!(cluster.instances(3), 35);
-    // It has the snapshot on disk, and continues from there.
+    // After a restart, the follower resumes from the persisted snapshot.
     cluster.restart(3);
     cluster.tick(10);
     cluster.propose_all(1, 36..=36);
@@ -237,7 +237,7 @@ fn lost_snapshot_is_sent_again() {
     cluster.elect(1);
     cluster.isolate(3);
     cluster.propose_all(1, 1..=35);
-    // The connection works again, but the snapshot is lost.
+    // Heal the partition, but drop the snapshot.
     cluster.partitions.remove(&(3, 1));
     cluster.partitions.remove(&(1, 3));
     cluster.at(1).tick();
@@ -265,7 +265,7 @@ fn isolated_leader_steps_down_and_its_uncommitted_entries_are_replaced() {
     cluster.elect(1);
     cluster.propose_all(1, 1..=1);
     cluster.isolate(1);
-    cluster.propose(1, 2).expect("it does not know yet");
+    cluster.propose(1, 2).expect("should still consider itself the leader");
     cluster.settle();
     let changes = cluster.members[&1].role_changes;
     cluster.tick(25);
@@ -277,7 +277,7 @@ fn isolated_leader_steps_down_and_its_uncommitted_entries_are_replaced() {
     cluster.heal();
     cluster.tick(25);
     cluster.assert_converged();
-    // Proposals 1 and 3 were applied, proposal 2 was not.
+    // Proposals 1 and 3 were applied, but proposal 2 was not.
     assert_eq!(cluster.instances(1), 2);
     let proposals: Vec<u64> = cluster.members[&1]
         .applied_proposals
@@ -295,7 +295,7 @@ fn returning_old_leader_does_not_disturb_the_new_one() {
     cluster.isolate(1);
     cluster.wait_for_leader(&[2, 3]);
     let term = cluster.at(2).term();
-    // While it was isolated, its requests for votes did not raise the term.
+    // Pre-vote kept the old leader from raising its term while it was isolated.
     cluster.heal();
     cluster.tick(5);
     assert_eq!(cluster.at(1).term(), term);
@@ -336,7 +336,7 @@ fn read_on_any_replica_returns_the_commit_index() {
 }
 
 #[test]
-fn read_is_not_answered_by_a_response_to_an_earlier_process() {
+fn read_ignores_a_response_meant_for_an_earlier_process() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.at(2).read_index(7);
@@ -350,11 +350,11 @@ fn read_is_not_answered_by_a_response_to_an_earlier_process() {
         let is_response =
             |message: &Message| message.get_msg_type() == MessageType::MsgReadIndexResp;
         if !cluster.in_flight.iter().any(is_response) {
-            let message = cluster.in_flight.pop_front().expect("is under way");
+            let message = cluster.in_flight.pop_front().expect("is in flight");
             cluster.deliver(message);
         }
     }
-    // The answer is late: meanwhile the replica restarts, and the others commit another entry.
+    // Delay the response while the replica restarts and its peers commit another entry.
     let mut late = std::mem::take(&mut cluster.in_flight);
     late.retain(|message| message.get_msg_type() == MessageType::MsgReadIndexResp);
     cluster.configs.get_mut(&2).expect("a member").incarnation += 1_000;
@@ -373,7 +373,7 @@ fn read_is_not_answered_by_a_response_to_an_earlier_process() {
 }
 
 #[test]
-fn isolated_leader_answers_no_reads() {
+fn isolated_leader_does_not_serve_reads() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.isolate(1);
@@ -384,7 +384,7 @@ fn isolated_leader_answers_no_reads() {
 }
 
 #[test]
-fn messages_from_id_0_and_from_the_replica_itself_are_refused() {
+fn messages_from_id_0_and_from_the_replica_itself_are_rejected() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     for from in [0, 1] {
         let mut message = Message::default();
@@ -415,7 +415,7 @@ fn replica_with_emptied_disk_stops_when_it_follows_the_leader() {
         .find(|m| m.to == 2 && m.get_msg_type() == MessageType::MsgHeartbeat)
         .cloned()
         .expect("a heartbeat");
-    // Others prove nothing, in any term.
+    // Heartbeats from other senders or stale terms aren't evidence of data loss.
     for (from, term) in [(3, heartbeat.term), (9, heartbeat.term), (1, 1)] {
         let mut other = heartbeat.clone();
         (other.from, other.term) = (from, term);
@@ -430,7 +430,7 @@ fn replica_with_emptied_disk_stops_when_it_follows_the_leader() {
 }
 
 #[test]
-fn unreadable_snapshot_is_refused_and_replaces_nothing() {
+fn unreadable_snapshot_is_rejected_and_replaces_nothing() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     let mut message = Message::default();
@@ -485,7 +485,7 @@ fn unreadable_committed_entry_stops_the_replica() {
     cluster
         .at(1)
         .propose(vec![(proposal_id, newer)])
-        .expect("it leads");
+        .expect("should be the leader");
     let member = cluster.members.get_mut(&1).expect("a member");
     let batch = member.replica.next_batch().expect("there is work");
     member.disk.save(batch.save.expect("an entry to save"));

@@ -1,4 +1,4 @@
-//! One round: saves entries, sends messages, reports results.
+//! Runs a round: persists entries, sends messages and reports results.
 
 use raft::eraftpb::Message;
 
@@ -33,16 +33,17 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 self.apply_effects(effects);
             }
 
-            // A requested read gives Raft new work, which needs another batch.
+            // Issuing a read creates more work for Raft, so loop until none are issued.
             if !self.request_reads() {
                 return Ok(());
             }
         }
     }
 
-    /// Requests pending reads when reads become possible. After a start or a stall it also requests
-    /// a read for the replica itself, until it is known that the replica has caught up. Returns
-    /// whether it requested any.
+    /// Issues pending reads once Raft can serve them, and returns whether any were issued.
+    ///
+    /// After startup or a stall, this also issues an internal read to detect when the replica has
+    /// caught up.
     fn request_reads(&mut self) -> bool {
         let can_read = self.replica.can_read();
         let became_readable = can_read && !self.could_read;
@@ -52,7 +53,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         if can_read && (!self.caught_up || self.was_stalled) {
             reads.extend(self.reads.add_internal());
         }
-        // The unanswered reads include the replica's own, so replacing the list loses nothing.
+        // The unconfirmed reads include the internal one, so it's safe to overwrite the list.
         if became_readable {
             reads = self.reads.unconfirmed();
         }
@@ -65,15 +66,15 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     fn save(&mut self, save: Save) -> Result<(), StorageError> {
         if save.snapshot.is_some() {
-            // Saving the leader's snapshot removes the older snapshot files. A task that uses one
-            // of them could fail, and its error would be mistaken for a failure of the disk.
+            // Saving the leader's snapshot deletes older snapshot files. A task still using one
+            // could fail, which would be mistaken for a disk failure.
             self.snapshots.abandon();
         }
 
         let end = LogEnd::after(&save).unwrap_or(self.durable_end);
-        // A write that fails may still have replaced the end of the log. So until the write
-        // succeeds, only the lower of the two ends is certain. With the higher one, `reopen` could
-        // report a loss of entries that did not happen.
+        // A failed write may or may not have replaced the log's tail, so only the earlier of the
+        // two ends is guaranteed until it succeeds. Using the later one could make `reopen` falsely
+        // report lost entries.
         self.durable_end = self.durable_end.min(end);
         self.parts.store.save(Round {
             installed: save.snapshot.as_ref(),
@@ -89,9 +90,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     fn apply_effects(&mut self, effects: Effects) {
         self.send(effects.messages);
 
-        // The registry is published before any caller is answered, so that a caller reads its own
-        // write. After a disk failure the replica applies entries again that readers have seen
-        // already. Their events must not be reported twice.
+        // Publish the registry before completing proposals, so that proposers can read their own
+        // writes. Entries replayed after a disk failure were already published, and their events
+        // must not be reported twice.
         if self.is_behind {
             self.catch_up();
         } else {
@@ -119,11 +120,11 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             .collect();
         self.parts.transport.complete(completions);
 
-        // A snapshot may contain pending proposals without showing their results. They must fail as
-        // unknown before `reject_outdated` tells their callers that they had no effect.
+        // A snapshot may include pending proposals, but not their results. Fail them as unknown
+        // before `reject_outdated` can claim that they had no effect.
         if effects.restored {
             self.proposals.fail(
-                "the leader sent a snapshot, which does not contain the result of the change",
+                "this replica caught up from a snapshot, which doesn't record the result",
             );
         }
         let term = self.replica.registry().applied().term;
@@ -146,17 +147,18 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         tracing::info!(
             voters = ?members.roles.voters,
             learners = ?members.roles.learners,
-            "members changed"
+            "membership changed"
         );
         if self.replica.is_removed() {
             tracing::warn!(
-                "this replica was removed; it stops when a majority of the others know that"
+                "this replica was removed from the cluster and will stop once a majority \
+                 confirms the removal"
             );
         }
     }
 
-    /// Answers the reads whose index is applied. The replica's own read shows that it has caught
-    /// up.
+    /// Completes reads whose index has been applied. Completing the internal read means that this
+    /// replica has caught up.
     fn complete_reads(&mut self) {
         let internal_read_done = self.reads.complete(self.replica.applied());
         if internal_read_done {
@@ -172,20 +174,19 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     pub(super) fn report_role(&mut self) {
         let status = self.status();
-        // A follower may answer a sender that uses the id of a member with another disk. A leader
-        // must send only to the members, so the transport is told to forget such senders.
+        // A follower may reply to a sender that has a member's ID but a different disk. A leader
+        // must only send to members, so make the transport forget such senders.
         if status.role == Role::Leader {
             self.parts.transport.set_members(self.replica.membership());
         }
-        // Only a leader completes a change of members. The next leader may still commit a pending
-        // one, so its callers are told that the result is unknown.
+        // Only the leader completes membership changes. Its successor may still commit a pending
+        // one, so report the outcome as unknown.
         if status.role != Role::Leader {
             self.proposals
-                .fail_changes("this replica lost the leadership before the change was committed");
+                .fail_changes("this replica lost leadership before the change was committed");
         }
 
-        // A change of the leader is logged at the info level, the other steps of an election at the
-        // debug level.
+        // Log leader changes at info level, and intermediate election steps at debug level.
         if status.leader_id != self.leader_id {
             let term = status.term;
             let leader = status.leader_id.0;
@@ -199,7 +200,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     fn send(&mut self, messages: Vec<Message>) {
         for message in messages {
-            // A snapshot message has no data yet. It is sent when a task has read the file.
+            // Snapshot messages are deferred until a background task has read their data from disk.
             match message.snapshot {
                 Some(_) => self.snapshots.send(message),
                 None => self.parts.transport.send(message),

@@ -1,9 +1,12 @@
-//! Starts and finishes work on snapshots, which runs on another thread.
+//! Schedules background snapshot tasks and handles their results.
 //!
-//! No round waits for this work. A copy of the registry costs nothing. A million instances of 5,000
-//! services are encoded in 0.8 s to 44 MB (release build, small machine). A snapshot becomes valid
-//! when the log names its complete file. Only then is the log before it removed. So after a crash
-//! at any time there is a snapshot with the whole log since.
+//! Rounds don't wait for these tasks. Cloning the registry is practically free, whereas encoding
+//! one million instances across 5,000 services takes 0.8 s and produces 44 MB (release build, small
+//! machine).
+//!
+//! A snapshot only takes effect once the log references its completed file, and earlier entries are
+//! only discarded after that. A crash at any point therefore leaves a snapshot and every entry
+//! since.
 
 use std::collections::VecDeque;
 
@@ -18,21 +21,21 @@ use crate::raft::ready::Compaction;
 use crate::raft::storage::records::SnapshotFile;
 use crate::raft::traits::{ReplicaStorage, Transport};
 
-/// Tasks that run or wait.
+/// Running and queued snapshot work.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    /// The number of tasks started so far.
+    /// Number of tasks started so far.
     tasks: u64,
-    /// The number of the running task.
+    /// The running task's sequence number.
     running: Option<u64>,
-    /// The result of the last task, until the end of the round handles it.
+    /// A finished task's result, to be handled at the end of the round.
     done: Option<SnapshotTaskDone>,
-    /// Messages whose snapshots have to be read from disk.
+    /// Messages waiting for their snapshot data to be read from disk.
     unsent: VecDeque<Message>,
 }
 
 impl Snapshots {
-    /// Stores the result of a task. Ignores abandoned tasks.
+    /// Records a task's result, unless the task was abandoned.
     pub(super) fn task_finished(&mut self, done: SnapshotTaskDone) {
         if self.running == Some(done.number) {
             self.running = None;
@@ -40,13 +43,13 @@ impl Snapshots {
         }
     }
 
-    /// Queues a message. It is sent when its snapshot was read.
+    /// Queues a message to be sent once its snapshot data has been read.
     pub(super) fn send(&mut self, message: Message) {
         self.unsent.push_back(message);
     }
 
-    /// Forgets the running task and the unsent messages. The count of tasks is kept, so that the
-    /// late result of an abandoned task is not taken for the result of a new one.
+    /// Abandons the running task and any unsent messages. The task counter is preserved so that a
+    /// late result isn't mistaken for a new task's.
     pub(super) fn abandon(&mut self) {
         *self = Self {
             tasks: self.tasks,
@@ -56,8 +59,10 @@ impl Snapshots {
 }
 
 impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
-    /// The next task, if one is due. It may run on any thread. Its result is passed as
-    /// [`crate::raft::request::Input::Snapshot`]. Only one task runs at a time.
+    /// Returns the next task, if one is due and none is running.
+    ///
+    /// The task can run on any thread. Pass its result back as
+    /// [`crate::raft::request::Input::Snapshot`].
     pub fn due_snapshot_task(&mut self) -> Option<SnapshotTask> {
         if self.halted.is_some() || self.snapshots.running.is_some() {
             return None;
@@ -76,12 +81,12 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         })
     }
 
-    /// Whether a task's result is still outstanding.
+    /// Returns whether a task's result is still outstanding.
     pub(in crate::raft) fn is_snapshot_task_running(&self) -> bool {
         self.snapshots.running.is_some()
     }
 
-    /// The task that snapshots everything applied so far, for a replica that's shutting down.
+    /// Returns a task that snapshots everything applied so far, for use during shutdown.
     pub(in crate::raft) fn final_snapshot_task(&mut self) -> Option<SnapshotTask> {
         while let Some(message) = self.snapshots.unsent.pop_front() {
             self.replica.report_snapshot(ReplicaId(message.to), false);
@@ -91,22 +96,22 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.due_snapshot_task()
     }
 
-    /// The next message that waits for its snapshot, and the file of that snapshot.
+    /// Returns the next queued snapshot message and the file containing its data.
     fn next_unsent(&mut self) -> Option<(Message, SnapshotFile)> {
         while let Some(message) = self.snapshots.unsent.pop_front() {
             let index = message.get_snapshot().get_metadata().index;
             let latest = self.parts.store.storage().latest_snapshot();
             match latest.filter(|latest| latest.index() == index) {
                 Some(file) => return Some((message, file.clone())),
-                // A newer snapshot has replaced the file. The transfer is reported as failed, so
-                // that Raft tries again with the newer snapshot.
+                // The snapshot has been superseded. Report a failed transfer so that Raft retries
+                // with the newer one.
                 None => self.replica.report_snapshot(ReplicaId(message.to), false),
             }
         }
         None
     }
 
-    /// Continues with the result of a task.
+    /// Handles the finished task's result, if there is one.
     pub(super) fn finish_snapshot_task(&mut self) -> Result<(), FatalError> {
         let Some(done) = self.snapshots.done.take() else {
             return Ok(());
@@ -123,8 +128,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     fn compact(&mut self, file: SnapshotFile) -> Result<(), FatalError> {
         let metadata = file.metadata.clone();
-        // The leader may have sent a newer snapshot while this one was written. Then the log is cut
-        // already, and this file is not used.
+        // If the leader sent a newer snapshot while this one was being written, the log is already
+        // compacted and this file isn't needed.
         let Some(compaction) = self.replica.compaction(metadata, file.length)? else {
             return Ok(());
         };

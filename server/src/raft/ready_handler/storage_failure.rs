@@ -1,9 +1,9 @@
-//! A failed disk: the replica leaves consensus, serves reads, and returns when the disk works
-//! again.
+//! Disk failure handling.
 //!
-//! Unlike etcd, the process does not exit. It would lose the leases, acks and streams that only its
-//! memory has, and could not start before the disk works: a registry of one replica would be gone
-//! when its disk is full.
+//! When its disk fails, a replica withdraws from consensus and serves possibly stale reads until
+//! the disk recovers. Unlike etcd, it doesn't exit, because it would lose its in-memory leases,
+//! acks and streams and be unable to restart. A full disk would then take a single-replica registry
+//! down completely.
 
 use raft::eraftpb::{HardState, Message, MessageType};
 use trimtab_registry::replica::ReplicaId;
@@ -20,29 +20,30 @@ use crate::raft::storage::error::StorageError;
 use crate::raft::storage::recovery::PersistedState;
 use crate::raft::traits::{ReplicaStorage, Transport};
 
-/// Ticks between two attempts to open the storage again, at first and at most: 0.5 s and 5 s. Each
-/// attempt reads the whole log.
+/// Backoff bounds for reopening storage, in ticks (0.5 to 5 seconds). Each attempt reads the entire
+/// log.
 const REOPEN_TICKS_MIN: u32 = 10;
 const REOPEN_TICKS_MAX: u32 = 100;
 
-/// The state while the disk fails.
+/// State tracked during a disk failure.
 #[derive(Debug)]
 pub(super) struct StorageFailure {
-    /// What failed, and what the replica still does. Shown to operators.
+    /// An operator-facing description of the failure and its impact.
     pub(super) reason: String,
-    /// The replica that sends messages as a leader. 0 if none does. Keepalives are forwarded to it.
+    /// The leader inferred from incoming messages, or `ReplicaId::NONE`. Used to forward
+    /// keepalives.
     pub(super) leader_id: ReplicaId,
-    /// The highest term in which a leader has sent a message, or the term at the failure.
+    /// The highest term seen from a leader, initialized to the term when the disk failed.
     term: u64,
-    /// The ticks since the last message of a leader.
+    /// Ticks since the last message from a leader.
     ticks_without_leader: usize,
-    /// The ticks until the next attempt to open the storage.
+    /// Ticks until the next attempt to reopen storage.
     ticks_to_wait: u32,
-    /// The pause after the next attempt, in ticks. It doubles with each attempt.
+    /// Ticks to wait after the next attempt. Doubles each time.
     next_backoff: u32,
 }
 
-/// The last entry of a log. Ordered as Raft orders logs: by term, then by index.
+/// The position of a log's last entry, ordered by term and then index, as in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LogEnd {
     term: u64,
@@ -50,7 +51,7 @@ pub(super) struct LogEnd {
 }
 
 impl LogEnd {
-    /// The end of a log that was read from disk.
+    /// Returns the end of a log loaded from disk.
     pub(super) fn from_saved(restored: &PersistedState) -> Self {
         match restored.entries.last() {
             Some(last) => Self {
@@ -64,8 +65,8 @@ impl LogEnd {
         }
     }
 
-    /// The end of the log after a write. `None` if the write has neither entries nor a snapshot
-    /// from the leader.
+    /// Returns where the log will end after `save`, or `None` if it contains no entries or
+    /// snapshot.
     pub(super) fn after(save: &Save) -> Option<Self> {
         if let Some(last) = save.entries.last() {
             return Some(Self {
@@ -83,9 +84,9 @@ impl LogEnd {
 }
 
 enum ReopenError {
-    /// The disk still fails.
+    /// The disk is still failing.
     Retry(StorageError),
-    /// The disk works, and its content cannot be used.
+    /// The disk has recovered, but its contents are unusable.
     Fatal(FatalError),
 }
 
@@ -100,7 +101,8 @@ impl From<StorageError> for ReopenError {
 }
 
 impl StorageFailure {
-    /// Notes the current leader. Nothing else in a message is useful without a disk.
+    /// Tracks the current leader, which is all that can be learned from a message without a working
+    /// disk.
     fn observe_leader(&mut self, message: &Message) {
         let is_from_leader = matches!(
             message.get_msg_type(),
@@ -115,21 +117,21 @@ impl StorageFailure {
 }
 
 impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
-    /// Handles an error of the storage. If the disk failed, this replica leaves consensus until it
-    /// works again.
+    /// Handles a storage error. Transient errors suspend this replica's participation in consensus,
+    /// and all others are fatal.
     pub(super) fn store_failed(&mut self, error: &StorageError) -> Result<(), FatalError> {
         if !error.is_transient() {
             return Err(FatalError::Storage(error.to_string()));
         }
 
-        // A leader hands over before it falls silent, so that its successor need not wait for an
+        // Hand off leadership before halting, so that the successor doesn't have to wait for an
         // election timeout.
         if let Some(timeout_now) = self.replica.timeout_now() {
             self.parts.transport.send(timeout_now);
         }
 
         let reason = self.describe_failure(error);
-        tracing::error!(reason, "this replica takes no part in Raft");
+        tracing::error!(reason, "storage failed; suspending Raft on this replica");
         self.proposals.fail(&reason);
         self.proposals.fail_changes(&reason);
         self.reads.fail(&reason);
@@ -149,20 +151,20 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     fn describe_failure(&self, error: &StorageError) -> String {
         format!(
-            "{error}. Until the disk works again, this replica takes no part in Raft. It refuses \
-             changes and linearizable reads, and serves other reads as of entry {}, marked as \
-             possibly stale. Then it continues by itself",
+            "{error}. This replica has suspended Raft and will resume automatically when the \
+             disk recovers. Until then, it rejects changes and linearizable reads, and serves \
+             possibly stale reads as of entry {}",
             self.applied()
         )
     }
 
-    /// Answers requests while the disk fails.
+    /// Handles an input during a disk failure.
     pub(super) fn handle_while_halted(&mut self, input: Input) -> Result<(), FatalError> {
         let Some(halt) = &mut self.halted else {
             return Ok(());
         };
 
-        // Failed sends are ignored below, because the caller may have given up.
+        // Send errors are ignored below, since the requester may have stopped waiting.
         match input {
             Input::Step { messages, .. } => {
                 for message in &messages {
@@ -170,8 +172,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 }
             }
             Input::Install { message, .. } => halt.observe_leader(&message),
-            // Proposals are not forwarded to the leader. This replica applies no entries now, so it
-            // would never learn their results.
+            // Don't forward proposals to the leader. A halted replica doesn't apply entries, so it
+            // would never see their results.
             Input::Propose(proposals) | Input::ProposePriority(proposals) => {
                 for (_, reply) in proposals {
                     let reason = halt.reason.clone();
@@ -203,7 +205,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         Ok(())
     }
 
-    /// Tries from time to time to open the storage again.
+    /// Tries to reopen storage, with exponential backoff.
     pub(super) fn tick_while_halted(&mut self) -> Result<(), FatalError> {
         let forget_after = 2 * self.config.election_ticks;
         let Some(halt) = &mut self.halted else {
@@ -229,7 +231,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             }
             Err(ReopenError::Fatal(error)) => Err(error),
             Err(ReopenError::Retry(error)) => {
-                tracing::debug!(%error, "the disk does not work yet");
+                tracing::debug!(%error, "failed to reopen storage");
                 let reason = self.describe_failure(&error);
                 if let Some(halt) = &mut self.halted {
                     halt.reason = reason;
@@ -239,8 +241,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
     }
 
-    /// Creates the replica from the content of the disk, which must contain all that was durable
-    /// before.
+    /// Reloads the replica from disk, verifying that no previously durable state is missing.
     fn reopen(&mut self) -> Result<Replica, ReopenError> {
         self.parts.store.reopen()?;
         let saved = self.parts.store.load()?;
@@ -248,8 +249,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             return Err(ReopenError::Fatal(FatalError::Raft(error.to_string())));
         }
 
-        // A replica that has lost a vote or acknowledged entries must not continue: it could vote
-        // twice in a term, or help to elect a leader that lacks committed entries.
+        // A replica that has lost its vote or acknowledged entries must stop. It could otherwise
+        // vote twice in a term, or help elect a leader that is missing committed entries.
         let Some(found) = saved.filter(|found| self.has_durable_state(found)) else {
             return Err(ReopenError::Fatal(FatalError::DurableStateLost {
                 term: self.durable_hard_state.term,
@@ -262,20 +263,20 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         Replica::new(&self.config, found).map_err(ReopenError::Fatal)
     }
 
-    /// Whether the disk still has the vote that this replica gave, and every entry that it
-    /// acknowledged to a leader, applied or not.
+    /// Returns whether the disk still contains this replica's vote and every entry it acknowledged,
+    /// applied or not.
     fn has_durable_state(&self, found: &PersistedState) -> bool {
         let HardState { term, vote, .. } = self.durable_hard_state;
         let hard_state = &found.hard_state;
-        // The failed write may have reached the disk. So a later term is accepted, and so is a vote
-        // where none was known to be durable.
+        // The failed write may have reached the disk, so allow a later term or a newly recorded
+        // vote.
         let keeps_vote = vote == 0 || hard_state.vote == vote;
         let keeps_hard_state = hard_state.term > term || (hard_state.term == term && keeps_vote);
         keeps_hard_state && LogEnd::from_saved(found) >= self.durable_end
     }
 
-    /// Returns to consensus with a replica that was read from the disk. That replica starts at its
-    /// snapshot, so readers keep the old registry until `catch_up` replaces it.
+    /// Rejoins consensus with a replica reloaded from disk. It starts from its snapshot, so readers
+    /// keep the old registry until `catch_up` replaces it.
     fn resume(&mut self, replica: Replica) {
         self.replica = replica;
         self.is_behind = true;
@@ -283,13 +284,13 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.could_read = false;
         self.parts.transport.set_members(self.replica.membership());
 
-        tracing::info!("the disk works again; this replica continues");
+        tracing::info!("storage recovered; resuming Raft on this replica");
         self.campaign_if_only_voter();
         self.catch_up();
         self.report_role();
     }
 
-    /// Shows readers the new registry as soon as it is as recent as the one before the failure.
+    /// Publishes the reloaded registry once it has caught up to where it was before the failure.
     pub(super) fn catch_up(&mut self) {
         if self.replica.applied() >= self.applied() {
             self.is_behind = false;

@@ -1,4 +1,4 @@
-//! Tests of several replicas in one thread, with storage that records each write.
+//! Single-threaded, multi-replica tests using storage that records every write.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -30,7 +30,7 @@ use crate::raft::traits::{ReplicaStorage, Transport};
 mod halt;
 mod snapshots;
 
-/// A write that the storage made durable.
+/// A successfully persisted write.
 #[derive(Debug, Clone, PartialEq)]
 struct SavedRound {
     entries: Vec<u64>,
@@ -43,7 +43,7 @@ struct RecordingStorage {
     reopened: u32,
 }
 
-/// Makes every write to the disk fail, or repairs the disk.
+/// Sets whether writes to the disk fail.
 fn set_broken(disk: &Disk, is_broken: bool) {
     if is_broken {
         disk.fail_after(0)
@@ -83,7 +83,7 @@ impl Transport for RecordingTransport {
     fn set_members(&mut self, _: &Membership) {}
 }
 
-/// Records the number of instances at each call.
+/// Records the instance count on every callback.
 #[derive(Default)]
 struct RecordingListener {
     instances: Vec<usize>,
@@ -124,7 +124,7 @@ fn handler_with(disk: &Disk, id: u64, count: u64, snapshot_count: u64) -> TestHa
     assert_eq!(storage.load().expect("loads"), None);
     let restored = bootstrap_state(&initial_members(count));
     let result = storage.bootstrap(1, &restored.snapshot, &restored.hard_state);
-    result.expect("founds");
+    result.expect("bootstraps");
     let config = ReplicaConfig {
         snapshot_count,
         trailing_entries: 10,
@@ -147,7 +147,7 @@ fn handler_with(disk: &Disk, id: u64, count: u64, snapshot_count: u64) -> TestHa
 struct TestCluster {
     handlers: BTreeMap<u64, TestHandler>,
     disks: BTreeMap<u64, Disk>,
-    /// A replica that is paused. Messages to it are lost.
+    /// A paused replica, whose incoming messages are dropped.
     frozen: Option<u64>,
 }
 
@@ -188,7 +188,7 @@ impl TestCluster {
         self.settle();
     }
 
-    /// Delivers the waiting messages from one replica to another. Its messages to others are lost.
+    /// Delivers `from`'s pending messages to `to` and drops the rest.
     fn deliver(&mut self, from: u64, to: u64) {
         let outbox = std::mem::take(&mut self.at(from).parts().transport.0);
         let outbox = outbox.into_iter().filter(|message| message.to == to);
@@ -200,7 +200,7 @@ impl TestCluster {
         self.at(to).round([input], 0).expect("works");
     }
 
-    /// Delivers messages until there are none.
+    /// Delivers messages until none remain.
     fn settle(&mut self) {
         loop {
             let sent = self
@@ -226,7 +226,7 @@ impl TestCluster {
         }
     }
 
-    /// Advances the time until all replicas know the same leader.
+    /// Ticks until all replicas agree on a leader, and returns it.
     fn leader(&mut self) -> u64 {
         for _ in 0..100 {
             self.tick();
@@ -268,13 +268,13 @@ fn all_proposals_of_a_round_share_one_write() {
     assert_eq!(written.len(), 1);
     assert_eq!(written[0].entries.len(), 50);
     for response in &mut responses {
-        let response = response.try_recv().expect("is answered");
+        let response = response.try_recv().expect("has a result");
         assert!(response.expect("is applied").result.is_ok());
     }
 }
 
 #[test]
-fn proposal_through_a_follower_is_answered_there() {
+fn forwarded_proposal_completes_on_the_follower() {
     let mut cluster = TestCluster::new();
     let leader = cluster.leader();
     let follower = cluster.others(leader)[0];
@@ -282,14 +282,14 @@ fn proposal_through_a_follower_is_answered_there() {
     cluster.settle();
     let response = response
         .try_recv()
-        .expect("is answered")
+        .expect("has a result")
         .expect("is applied");
     assert!(response.result.is_ok());
     assert_eq!(instances_in(cluster.at(follower).replica().registry()), 1);
 }
 
 #[test]
-fn proposal_that_a_frozen_leader_did_not_take_is_refused_when_another_one_leads() {
+fn proposal_sent_to_a_frozen_leader_is_rejected_after_an_election() {
     let mut cluster = TestCluster::new();
     let leader = cluster.leader();
     let follower = cluster.others(leader)[0];
@@ -299,7 +299,7 @@ fn proposal_that_a_frozen_leader_did_not_take_is_refused_when_another_one_leads(
         cluster.tick();
         response.try_recv().ok()
     });
-    let rejected = rejected.expect("is answered");
+    let rejected = rejected.expect("has a result");
     assert!(
         matches!(rejected, Err(ProposeError::NotLeader { .. })),
         "{rejected:?}"
@@ -325,7 +325,7 @@ fn stopping_leader_transfers_leadership_first() {
 }
 
 #[test]
-fn stalled_leader_counts_as_leaderless_until_a_quorum_answers() {
+fn stalled_leader_reports_no_leader_until_a_quorum_responds() {
     let mut cluster = TestCluster::new();
     let leader = cluster.leader();
     assert!(cluster.at(leader).status().has_leader());
@@ -337,8 +337,8 @@ fn stalled_leader_counts_as_leaderless_until_a_quorum_answers() {
     assert!(cluster.at(leader).status().has_leader());
 }
 
-/// A replica that restarts counts votes by the members up to its saved commit index. So that index
-/// must not be far behind the applied one.
+/// A restarted replica counts votes against the membership as of its persisted commit index, so
+/// that index must not lag far behind the applied index.
 #[test]
 fn entries_are_saved_with_the_current_commit_index() {
     let mut cluster = TestCluster::new();
@@ -351,12 +351,12 @@ fn entries_are_saved_with_the_current_commit_index() {
         for id in cluster.others(leader) {
             assert_eq!(cluster.at(id).status().commit, committed, "replica {id}");
             let hard_state = cluster.at(id).parts().store.storage.load().expect("loads");
-            let saved = hard_state.expect("was founded").hard_state.commit;
-            // A message with an entry has the commit index of the previous entry.
+            let saved = hard_state.expect("is bootstrapped").hard_state.commit;
+            // An append carries the previous entry's index as its commit index.
             assert_eq!(saved, committed - 1, "replica {id}");
         }
         let saved = cluster.at(leader).parts().store.storage.load();
-        let saved = saved.expect("loads").expect("was founded");
+        let saved = saved.expect("loads").expect("is bootstrapped");
         assert_eq!(saved.hard_state.commit, committed - 1);
     }
 }

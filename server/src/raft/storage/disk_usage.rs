@@ -1,4 +1,4 @@
-//! The size of the data directory and the free space of its disk.
+//! Measures the data directory's size and the free space on its disk.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,15 +9,15 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// A measurement that takes longer is abandoned: the disk may hang.
+/// Measurement timeout, in case the disk hangs.
 const MEASURE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Disk usage. Values that could not be measured are missing.
+/// Disk usage. Values that couldn't be measured are zero or `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// The size of the files in the directory.
+    /// Total size of the files in the data directory.
     pub data_bytes: u64,
-    /// The free space of its file system for this user, in bytes.
+    /// Bytes available to this user on the file system.
     pub free_bytes: Option<u64>,
 }
 
@@ -36,10 +36,10 @@ impl DiskUsageMeter {
         }
     }
 
-    /// The current disk usage, as far as the disk answers in time.
+    /// Returns the current disk usage, or the default value if the measurement times out or another
+    /// is in progress.
     pub async fn measure(&self) -> DiskUsage {
-        // Only one measurement runs at a time. Otherwise each request would block another thread on
-        // a disk that hangs.
+        // Allow one measurement at a time, so that a hung disk doesn't tie up a thread per request.
         let Ok(guard) = Arc::clone(&self.in_use).try_lock_owned() else {
             return DiskUsage::default();
         };
@@ -64,7 +64,7 @@ fn data_bytes(directory: &Path) -> u64 {
         return 0;
     };
 
-    // A file may be removed while the directory is read, so entries with an error are left out.
+    // Skip entries that return an error, since files can be deleted during the scan.
     entries
         .flatten()
         .filter_map(|entry| Some(entry.metadata().ok()?.len()))

@@ -1,4 +1,4 @@
-//! Why a replica cannot use its data directory, and what to do about it.
+//! Storage errors and their recovery instructions.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,25 +7,25 @@ use trimtab_registry::replica::ReplicaId;
 
 use crate::raft::storage::records::Identity;
 
-/// The steps that replace a replica whose data cannot be used. They continue a sentence.
-pub(crate) const REPLACE_REPLICA: &str = "replace this replica: start it with an empty data \
-    directory, and run `trimtab cluster readmit ID`";
+/// Instructions for replacing a replica whose data is unusable, worded to continue a sentence.
+pub(crate) const REPLACE_REPLICA: &str = "restart this replica with an empty data directory and run `trimtab cluster readmit ID`";
 
-/// The steps that bring a removed replica back. They continue a sentence.
+/// Returns instructions for readmitting a removed replica, worded to continue a sentence.
 pub(crate) fn readmit_steps(id: &ReplicaId) -> String {
     format!(
-        "start it with an empty data directory (on Kubernetes: delete its PersistentVolumeClaim \
-         and its Pod), and run `trimtab cluster readmit {id}`"
+        "restart it with an empty data directory (on Kubernetes, delete its \
+         PersistentVolumeClaim and Pod) and run `trimtab cluster readmit {id}`"
     )
 }
 
-/// Why the data directory could not be opened, read or written.
+/// An error opening, reading or writing the data directory.
 ///
-/// Every message names the file, the problem and the next step. After a failed write, nothing may
-/// be assumed to be on disk, so the replica must stop acknowledging.
+/// Messages include the path, the problem and the next step. After a failed write, the data can't
+/// be assumed to be durable, so the replica must stop acknowledging entries.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    #[error("cannot {action} {path}: {reason}; check the disk for space and errors, and whether this user may use the data directory", path = .path.display())]
+    #[error("failed to {action} {path}: {reason}; check free space, disk health and the data \
+         directory's permissions", path = .path.display())]
     Io {
         action: &'static str,
         path: PathBuf,
@@ -33,41 +33,50 @@ pub enum StorageError {
     },
     #[error("{path} is in use by another process; stop the other replica, or give this one its own data directory", path = .path.display())]
     InUse { path: PathBuf },
-    #[error("there is no log in {path}: name the data directory of a replica", path = .path.display())]
+    #[error("no log found in {path}; specify a replica's data directory", path = .path.display())]
     Missing { path: PathBuf },
-    #[error("{path} has {found}, but no log (*.wal). If `trimtab snapshot restore` was interrupted, remove the directory and repeat the command. If a replica ran there, put the files back. If they are lost and other replicas run, remove the directory: the next start says how to join again. If no other replica runs, see docs/guides/disaster-recovery.md", path = .path.display())]
+    #[error("{path} contains {found} but no log (*.wal). If `trimtab snapshot restore` was \
+         interrupted, delete the directory and rerun it. Otherwise, put the log files back. If \
+         they are lost, delete the directory and restart the replica for instructions on \
+         rejoining, but only if other replicas are running. If none are, see \
+         docs/guides/disaster-recovery.md", path = .path.display())]
     NoLog { path: PathBuf, found: String },
-    #[error("{path} has format {found}, this version reads and writes format {expected}; run the version that wrote it", path = .path.display())]
+    #[error("{path} uses storage format {found}, but this version only supports format {expected}; \
+         run the version that wrote it", path = .path.display())]
     Format {
         path: PathBuf,
         found: u32,
         expected: u32,
     },
-    #[error("{path} belongs to {found}, not to replica {expected}; start the replica with its own data directory, or with its own id", path = .path.display())]
+    #[error("{path} belongs to {found}, not to replica {expected}; check --data-dir and --id", path = .path.display())]
     OtherReplica {
         path: PathBuf,
         found: Identity,
         expected: ReplicaId,
     },
-    #[error("{path} was replaced while the replica ran: it belonged to {expected}, disk {:016x}, \
-             and now belongs to {found}, disk {:016x}; put the first one back and start the \
-             replica again", .expected.disk_id, .found.disk_id, path = .path.display())]
+    #[error("{path} was replaced while the replica was running: expected {expected} (disk {:016x}), \
+         found {found} (disk {:016x}); put the original directory back and restart the replica", .expected.disk_id, .found.disk_id, path = .path.display())]
     Replaced {
         path: PathBuf,
         found: Identity,
         expected: Identity,
     },
-    #[error("{path} lost {name} while this replica ran: it was deleted or moved. Put the files back. If they are lost, save the registry before you stop this replica: `trimtab snapshot save FILE --allow-stale`", path = .path.display())]
+    #[error("{name} was deleted or moved from {path} while this replica was running. Put the files \
+         back or, if they are lost, run `trimtab snapshot save FILE --allow-stale` before \
+         stopping this replica", path = .path.display())]
     Deleted { path: PathBuf, name: String },
-    #[error("{path} is damaged ({reason}). Stop this replica and keep the directory. If the other replicas have a quorum, {REPLACE_REPLICA}. Otherwise save what can be read, with `trimtab snapshot save FILE --data-dir DIR --allow-stale`, and restore that file as docs/guides/disaster-recovery.md says. If nothing can be read, restore a backup", path = .path.display())]
+    #[error("{path} is damaged ({reason}). Stop this replica and keep the directory. If the other \
+         replicas have a quorum, {REPLACE_REPLICA}. Otherwise, salvage the data with `trimtab \
+         snapshot save FILE --data-dir DIR --allow-stale` and restore that file, or restore a \
+         backup if nothing can be salvaged (see docs/guides/disaster-recovery.md)", path = .path.display())]
     Damaged { path: PathBuf, reason: String },
-    #[error("refused to write to {path}: {reason}", path = .path.display())]
+    #[error("rejected an inconsistent write to {path}: {reason}", path = .path.display())]
     Inconsistent { path: PathBuf, reason: String },
 }
 
 impl StorageError {
-    /// Whether the disk failed, and not its content. Then the data directory may be opened again
-    /// later.
+    /// Returns whether the problem is with accessing the data rather than the data itself, so that
+    /// reopening may succeed later.
     pub fn is_transient(&self) -> bool {
         matches!(
             self,
@@ -75,7 +84,7 @@ impl StorageError {
         )
     }
 
-    /// Wraps an error of the operating system.
+    /// Wraps an I/O error with the action and path.
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
         move |error| match error.kind() {
@@ -88,11 +97,11 @@ impl StorageError {
         }
     }
 
-    /// Wraps an error of the operating system for a file that must exist.
+    /// Wraps an I/O error from reading a required file, treating a missing file as damage.
     pub(super) fn reading(path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
         move |error| match error.kind() {
-            io::ErrorKind::NotFound => Self::damaged(&path, "it is missing"),
+            io::ErrorKind::NotFound => Self::damaged(&path, "file is missing"),
             _ => Self::io("read", &path)(error),
         }
     }

@@ -1,4 +1,4 @@
-//! File operations on a data directory, and the names of its files.
+//! Data directory file operations and naming.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -9,35 +9,37 @@ use parking_lot::Mutex;
 
 use crate::raft::storage::private_files::{create_directory, create_file, restrict_permissions};
 
-/// The file with the numbers of callers. It is no part of Raft's state.
+/// The file that stores caller counts. It isn't part of the Raft state.
 pub const CALLERS_FILE: &str = "callers";
 
-/// The files of one data directory. Tests and the simulation use an implementation in memory.
+/// File operations on a data directory. Tests and the simulation use an in-memory implementation.
 pub trait Files: fmt::Debug + Send + Sync {
-    /// Locks the directory for this process. Called again after a failure. Later reads come from
-    /// the disk: after a failed sync the system's cache still has data that was never written.
+    /// Locks the directory for this process and drops its cached pages.
+    ///
+    /// This is called again after a failure, because a failed sync can leave data in the page cache
+    /// that never reached the disk.
     ///
     /// # Errors
     ///
-    /// `WouldBlock` when another process has the lock.
+    /// Returns `WouldBlock` if another process holds the lock.
     fn lock(&self) -> io::Result<()>;
 
-    /// The names of all files.
+    /// Returns the names of all files.
     fn list(&self) -> io::Result<Vec<String>>;
 
     fn read(&self, name: &str) -> io::Result<Vec<u8>>;
 
-    /// Creates an empty file. Replaces an existing one.
+    /// Creates an empty file, replacing any existing one.
     fn create(&self, name: &str) -> io::Result<Box<dyn WriteAt>>;
 
     fn open(&self, name: &str) -> io::Result<Box<dyn WriteAt>>;
 
-    /// Renames a file. Replaces an existing one.
+    /// Renames a file, replacing any existing destination.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Makes created, renamed and removed names durable.
+    /// Syncs the directory, making file creations, renames and deletions durable.
     fn sync(&self) -> io::Result<()>;
 }
 
@@ -45,16 +47,15 @@ pub trait WriteAt: fmt::Debug + Send {
     /// Writes bytes at an offset.
     fn write_at(&mut self, offset: usize, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes written bytes durable.
+    /// Syncs written data to disk.
     ///
     /// # Errors
     ///
-    /// The error of the operating system. Then any bytes written since the last sync may be
-    /// missing.
+    /// After an error, anything written since the last successful sync may be lost.
     fn sync(&mut self) -> io::Result<()>;
 }
 
-/// A data directory of the file system.
+/// A data directory on the real file system.
 #[derive(Debug)]
 pub(super) struct DataDir {
     path: PathBuf,
@@ -63,7 +64,7 @@ pub(super) struct DataDir {
 }
 
 impl DataDir {
-    /// An existing directory.
+    /// Wraps an existing directory.
     pub(super) fn new(path: &Path, is_read_only: bool) -> Self {
         Self {
             path: path.to_owned(),
@@ -87,8 +88,8 @@ impl DataDir {
 impl Files for DataDir {
     fn lock(&self) -> io::Result<()> {
         let mut held = self.lock.lock();
-        // The old lock is released first. It belongs to another file handle, so it would block the
-        // new lock even within this process.
+        // Release the old lock first. Locks belong to file handles, so it would conflict with the
+        // new one even within this process.
         *held = None;
         let directory = File::open(&self.path)?;
         if self.is_read_only {
@@ -107,7 +108,7 @@ impl Files for DataDir {
             if !self.is_read_only
                 && let Err(error) = restrict_permissions(&file)
             {
-                tracing::warn!(name, %error, "other users may read this file of the data directory");
+                tracing::warn!(name, %error, "failed to restrict data file permissions");
             }
         }
         Ok(())
@@ -165,14 +166,13 @@ impl WriteAt for File {
 
 fn drop_page_cache(file: &File) {
     #[cfg(target_os = "linux")]
-    // This is only advice to the system. If the system refuses it, later reads return the cached
-    // data.
+    // `fadvise` is best effort. If it fails, later reads may be served from the cache.
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
     #[cfg(not(target_os = "linux"))]
     let _ = file;
 }
 
-/// The suffix of incomplete files.
+/// Suffix for files that are still being written.
 const TEMP_SUFFIX: &str = ".new";
 
 pub(super) fn temp_name(name: &str) -> String {
@@ -191,7 +191,7 @@ pub(super) fn segment_number(name: &str) -> Option<u64> {
     name.strip_suffix(".wal")?.parse().ok()
 }
 
-/// `index` is the last entry in the snapshot.
+/// Returns the file name for a snapshot that covers the log up to `index`.
 pub(super) fn snapshot_name(index: u64) -> String {
     format!("{index}.snapshot")
 }
@@ -200,7 +200,7 @@ pub(super) fn snapshot_index(name: &str) -> Option<u64> {
     name.strip_suffix(".snapshot")?.parse().ok()
 }
 
-/// Whether the storage wrote the file, complete or not.
+/// Returns whether `name` is a segment or snapshot file, including a temporary one.
 pub(super) fn is_segment_or_snapshot(name: &str) -> bool {
     let name = name.strip_suffix(TEMP_SUFFIX).unwrap_or(name);
     segment_number(name).is_some() || snapshot_index(name).is_some()

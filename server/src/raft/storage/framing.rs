@@ -1,11 +1,11 @@
-//! Writes and reads the records of a segment, and tells a torn record from damage.
+//! Record framing for log segments.
 //!
-//! A record is a header with a checksum and a payload, aligned to sectors.
+//! A record consists of a checksummed header and a payload, padded to a sector boundary.
 //!
-//! A disk writes each sector completely or not at all. After a power loss any sectors of the newest
-//! record may be missing. They read as [`UNUSED`], because a new segment is filled with that byte.
-//! Such a record is torn: it was never acknowledged, and the log ends before it. Any other wrong
-//! checksum is damage.
+//! Sector writes are atomic, but a power loss can leave any of the last record's sectors unwritten.
+//! Those sectors still contain [`UNUSED`], the byte that new segments are filled with. Such a
+//! record is *torn*: it was never acknowledged and can be discarded. Any other checksum mismatch is
+//! damage.
 
 use bytes::Bytes;
 
@@ -13,25 +13,25 @@ pub(super) const SECTOR_BYTES: usize = 512;
 
 const HEADER_BYTES: usize = 12;
 
-/// Fills the space of a segment that has no record yet. It is not 0, because failing disks and
-/// interrupted copies leave zeros in place of acknowledged records. UTF-8 does not have this byte,
-/// so no text of a user has it.
+/// Fill byte for unwritten space in a segment.
+///
+/// Zero would be ambiguous, since failing disks and interrupted copies can zero out acknowledged
+/// records. This byte never occurs in UTF-8, so user-supplied text can't imitate it.
 pub(super) const UNUSED: u8 = 0xfe;
 
-/// Fills the last sector of a record, so that it never looks unused.
+/// Pads a record's last sector so that it never looks unused.
 const PADDING: u8 = 0xff;
 
-/// The fields before a payload, as little-endian numbers. The last one is the checksum of the
-/// header.
+/// A record header, encoded as little-endian integers and followed by its own checksum.
 struct Header {
     payload_bytes: u32,
-    /// The checksum of payload and padding.
+    /// CRC32 of the payload and padding.
     checksum: u32,
 }
 
 impl Header {
-    /// Reads the header at `offset` in a segment. Its checksum includes the segment and the offset,
-    /// so that bytes from another place are not valid.
+    /// Reads the header at `offset` in a segment. The checksum covers the segment number and
+    /// offset, so a misplaced record is invalid.
     fn read(segment: u64, offset: usize, bytes: &[u8]) -> Option<Self> {
         let (numbers, _) = bytes.get(..HEADER_BYTES)?.as_chunks::<4>();
         let numbers = <[[u8; 4]; 3]>::try_from(numbers).ok()?;
@@ -51,8 +51,8 @@ impl Header {
         }
     }
 
-    /// The checksum of the header and its place. It is never 0, so that zeros are never a valid
-    /// header.
+    /// Returns the checksum of the header and its location. The result is nonzero so that zeroed
+    /// data is never a valid header.
     fn header_checksum(&self, segment: u64, offset: usize) -> u32 {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(&self.payload_bytes.to_le_bytes());
@@ -63,12 +63,12 @@ impl Header {
     }
 }
 
-/// The first bytes of a record. The payload is appended to them.
+/// Returns a buffer with space reserved for the header, ready for a payload to be appended.
 pub(super) fn new_record() -> Vec<u8> {
     vec![0; HEADER_BYTES]
 }
 
-/// Completes a record for `offset` in a segment.
+/// Pads a record and fills in its header for the given segment and offset.
 pub(super) fn seal(segment: u64, offset: usize, mut record: Vec<u8>) -> Vec<u8> {
     let payload_bytes = record.len() - HEADER_BYTES;
     record.resize(record.len().next_multiple_of(SECTOR_BYTES), PADDING);
@@ -84,7 +84,7 @@ fn is_unused(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == UNUSED)
 }
 
-/// The offset of the first valid header after `offset`.
+/// Returns the offset of the first valid header after `offset`.
 pub(super) fn next_header(segment: u64, bytes: &[u8], offset: usize) -> Option<usize> {
     let mut later = (offset..bytes.len()).step_by(SECTOR_BYTES).skip(1);
     later.find(|at| Header::read(segment, *at, &bytes[*at..]).is_some())
@@ -93,18 +93,18 @@ pub(super) fn next_header(segment: u64, bytes: &[u8], offset: usize) -> Option<u
 /// Damage that a torn write can't explain.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DamagedRecord {
-    #[error("the checksum of a record's header does not match")]
+    #[error("record header checksum mismatch")]
     HeaderChecksum,
-    #[error("a record is missing, and others follow")]
+    #[error("record missing from the middle of the log")]
     Missing,
-    #[error("a record is cut short")]
+    #[error("truncated record")]
     Truncated,
-    #[error("the checksum of a record does not match")]
+    #[error("record checksum mismatch")]
     Checksum,
 }
 
-/// Reads the payload at `offset` in a segment, and the offset of the next record. `None` at the end
-/// of the log: nothing follows, or a torn record.
+/// Returns the payload at `offset` and the next record's offset, or `None` at the end of the log or
+/// a torn record.
 pub(super) fn read(
     segment: u64,
     bytes: &Bytes,
@@ -112,9 +112,9 @@ pub(super) fn read(
 ) -> Result<Option<(Bytes, usize)>, DamagedRecord> {
     let rest = bytes.get(offset..).unwrap_or_default();
     let Some(header) = Header::read(segment, offset, rest) else {
-        // Without a valid header, the log ends here only if the sector was never written and no
-        // record follows. Later sectors may have data: a torn record can lack just its first
-        // sector.
+        // An invalid header only marks the end of the log if its sector is unwritten and no record
+        // follows. Later sectors may still contain data, since a torn record can be missing just
+        // its first sector.
         let first_sector = rest.get(..SECTOR_BYTES).unwrap_or(rest);
         if !is_unused(first_sector) {
             return Err(DamagedRecord::HeaderChecksum);
@@ -134,8 +134,8 @@ pub(super) fn read(
         return Ok(Some((bytes.slice(payload), end)));
     }
 
-    // The next record is written only after this one was synced. So a record that is followed by
-    // any data was complete once, and its wrong checksum is damage.
+    // Each record is synced before the next is written. If any data follows this one, it was once
+    // complete, and the bad checksum means damage.
     let is_torn = record.chunks(SECTOR_BYTES).any(is_unused) && is_unused(&bytes[end..]);
     if is_torn {
         Ok(None)
@@ -152,7 +152,7 @@ mod tests {
 
     const SEGMENT: u64 = 7;
 
-    /// A segment with these payloads, and the offset of each record.
+    /// Builds a segment from `payloads` and returns it with each record's offset.
     fn segment(payloads: &[Vec<u8>]) -> (Vec<u8>, Vec<usize>) {
         let (mut bytes, mut offsets) = (Vec::new(), Vec::new());
         for payload in payloads {
@@ -180,7 +180,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_lost_sectors_of_newest_record_give_back_all_others(
+        fn torn_final_record_preserves_earlier_records(
             payloads in payloads(),
             is_lost in prop::collection::vec(any::<bool>(), 10),
         ) {

@@ -1,5 +1,5 @@
-//! Creates files and directories that only this user can read. They have all addresses and metadata
-//! of the instances.
+//! Creates files and directories with owner-only permissions, since they contain instance addresses
+//! and metadata.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -14,12 +14,11 @@ pub(crate) fn create_file(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-/// Creates or replaces a file with mode 0600. After a crash it has either the old or the new
-/// content, and after this function has returned it has the new one.
+/// Atomically and durably creates or replaces a file, with mode 0600.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let temp_name = path.with_extension("new");
-    // An interrupted write may have left the temporary file, and `create_file` refuses an existing
-    // one.
+    // Remove any temporary file left by an interrupted write, since `create_file` won't overwrite
+    // it.
     match fs::remove_file(&temp_name) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -32,14 +31,14 @@ pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     path.parent().map_or(Ok(()), sync_directory)
 }
 
-/// Makes the names in a directory durable. Without it, a power failure can undo a rename or a
-/// removal, although the file itself was synced.
+/// Syncs a directory. Without this, a power failure can undo a rename or deletion even if the file
+/// itself was synced.
 pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Creates a directory and its parents with mode 0700. An existing one keeps its mode: it may have
-/// other files, and the files of the replica are private anyway.
+/// Creates a directory and its parents with mode 0700. Existing directories keep their mode, since
+/// they may be shared and the replica's files are private anyway.
 pub(super) fn create_directory(path: &Path) -> io::Result<()> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true);
@@ -48,7 +47,7 @@ pub(super) fn create_directory(path: &Path) -> io::Result<()> {
     builder.create(path)
 }
 
-/// Removes the permissions of other users from a file. A copied file may have some.
+/// Removes group and world permissions, which a file may have gained when it was copied.
 pub(super) fn restrict_permissions(file: &File) -> io::Result<()> {
     #[cfg(unix)]
     {

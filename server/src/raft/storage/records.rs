@@ -1,4 +1,4 @@
-//! The contents of the records of the write-ahead log.
+//! Write-ahead log record types.
 
 use std::fmt;
 
@@ -9,26 +9,27 @@ use trimtab_registry::replica::ReplicaId;
 
 use super::framing;
 
-/// The version of the format. Other versions are refused.
+/// The storage format version. Any other version is rejected.
 pub(super) const FORMAT: u32 = 1;
 
 /// The replica, disk and cluster that a data directory belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Identity {
-    /// The id of the replica. It never changes.
+    /// The replica ID, which never changes.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
-    /// The disk id: a random number that is generated with the directory. Never 0. Other replicas
-    /// use it to detect a lost directory.
+    /// A random nonzero ID generated when the directory is created. Peers use it to detect data
+    /// loss.
     #[prost(fixed64, tag = "2")]
     pub disk_id: u64,
-    /// The id of the cluster. 0 if there is none yet.
+    /// The cluster ID, or 0 before bootstrapping.
     #[prost(fixed64, tag = "3")]
     pub cluster_id: u64,
 }
 
 impl Identity {
-    /// The identity of a new directory, without a cluster. `random` becomes its disk id.
+    /// Returns the identity for a directory that hasn't been bootstrapped, using `random` as its
+    /// disk ID.
     pub fn without_cluster(replica_id: ReplicaId, random: u64) -> Self {
         Self {
             replica_id: replica_id.0,
@@ -37,7 +38,7 @@ impl Identity {
         }
     }
 
-    /// The replica that owns the directory.
+    /// Returns the replica that owns the directory.
     pub fn replica(&self) -> ReplicaId {
         ReplicaId(self.replica_id)
     }
@@ -47,7 +48,7 @@ impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "replica {}", self.replica_id)?;
         match self.cluster_id {
-            0 => f.write_str(" of no cluster yet"),
+            0 => f.write_str(" (no cluster yet)"),
             id => write!(f, " of cluster {id:016x}"),
         }
     }
@@ -55,14 +56,14 @@ impl fmt::Display for Identity {
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct LogPosition {
-    /// The index of an entry.
+    /// The entry's log index.
     #[prost(uint64, tag = "1")]
     pub index: u64,
     #[prost(uint64, tag = "2")]
     pub term: u64,
 }
 
-/// The metadata of a snapshot file.
+/// Metadata describing a snapshot file.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SnapshotFile {
     #[prost(message, required, tag = "1")]
@@ -74,18 +75,18 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// The last entry in the snapshot.
+    /// Returns the last log index that the snapshot covers.
     pub fn index(&self) -> u64 {
         self.metadata.index
     }
 }
 
-/// The first record of a segment: all state except the entries.
+/// A segment's first record, which contains all state other than log entries.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct SegmentHeader {
     #[prost(uint32, tag = "1")]
     pub(super) format: u32,
-    /// The length of the segment's file.
+    /// The segment's file size.
     #[prost(uint64, tag = "2")]
     pub(super) segment_bytes: u64,
     #[prost(message, required, tag = "3")]
@@ -93,15 +94,15 @@ pub(super) struct SegmentHeader {
     /// The last entry before the segment.
     #[prost(message, required, tag = "4")]
     pub(super) log_end: LogPosition,
-    /// The log begins after this entry.
+    /// The last compacted entry, which immediately precedes the log.
     #[prost(message, required, tag = "5")]
     pub(super) base: LogPosition,
     #[prost(message, required, tag = "6")]
     pub(super) hard_state: HardState,
-    /// The latest snapshot. `None` if the replica has no cluster yet.
+    /// The latest snapshot, or `None` before bootstrapping.
     #[prost(message, optional, tag = "7")]
     pub(super) snapshot: Option<SnapshotFile>,
-    /// After a restore: the delay of the first start, in milliseconds.
+    /// How long to withhold views on the first startup after a restore, in milliseconds.
     #[prost(uint64, tag = "8")]
     pub(super) settle_ms: u64,
 }
@@ -120,25 +121,26 @@ impl SegmentHeader {
     }
 }
 
-/// Any other record: one round of Raft, or the end of a segment.
+/// A record that follows the segment header, containing either one Raft round or an end-of-segment
+/// marker.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Batch {
     #[prost(message, optional, tag = "1")]
     pub(super) hard_state: Option<HardState>,
-    /// The entries of the round. They replace all entries from the index of the first one on.
+    /// The round's entries, which replace any existing entries at or after their starting index.
     #[prost(message, repeated, tag = "2")]
     pub(super) entries: Vec<Entry>,
-    /// Set in the last record of a segment that another segment follows. A copy of the directory
-    /// that lacks the next segment is detected by this flag.
+    /// Marks the end of a segment that has a successor, so that a copied directory missing its
+    /// newest segment can be detected.
     #[prost(bool, tag = "3")]
     pub(super) is_end: bool,
 }
 
 impl Batch {
-    /// Encodes the record of a round without copying its entries.
+    /// Encodes a round as a record without cloning its entries.
     pub(super) fn record(hard_state: &HardState, entries: &[Entry]) -> Vec<u8> {
         let mut record = framing::new_record();
-        // The numbers are the tags of the fields of `Batch`.
+        // These tags must match the field tags on `Batch`.
         encode(1, hard_state, &mut record);
         for entry in entries {
             encode(2, entry, &mut record);
@@ -146,7 +148,7 @@ impl Batch {
         record
     }
 
-    /// The record that ends a segment.
+    /// Returns the end-of-segment record.
     pub(super) fn end_record() -> Vec<u8> {
         let end = Self {
             is_end: true,

@@ -1,4 +1,4 @@
-//! Reads and checks a data directory. Nothing is skipped.
+//! Loads and validates a data directory. Damaged records are always reported, never skipped.
 
 use std::io;
 use std::path::Path;
@@ -17,17 +17,17 @@ use crate::raft::storage::records::{Batch, FORMAT, Identity, LogPosition, Segmen
 /// The state that a replica starts from.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PersistedState {
-    /// Term, vote and a commit index. The true commit index may be higher.
+    /// The term, vote and commit index. The cluster's actual commit index may be higher.
     pub hard_state: HardState,
     /// The latest snapshot.
     pub snapshot: Snapshot,
-    /// The log begins after this entry. It is not later than the snapshot.
+    /// The last compacted entry, which is at or before the snapshot's index.
     pub base: LogPosition,
-    /// The entries after `base`, without a gap.
+    /// The contiguous entries after `base`.
     pub entries: Vec<Entry>,
 }
 
-/// Reads the data directory of a stopped replica. Writes nothing.
+/// Reads a stopped replica's data directory without modifying it.
 pub fn read_stopped(directory: &Path) -> Result<(Identity, Option<PersistedState>), StorageError> {
     let missing = || StorageError::Missing {
         path: directory.to_owned(),
@@ -45,21 +45,21 @@ pub fn read_stopped(directory: &Path) -> Result<(Identity, Option<PersistedState
     found.ok_or_else(missing)
 }
 
-/// The names of the log and snapshot files in a directory.
+/// Returns the names of the log and snapshot files in a directory.
 pub(crate) fn files_in(directory: &Path) -> io::Result<Vec<String>> {
     let mut names = DataDir::new(directory, true).list()?;
     names.retain(|name| is_segment_or_snapshot(name));
     Ok(names)
 }
 
-/// Whether the directory has the log of a replica.
+/// Returns whether the directory contains any log segments.
 pub fn has_log(directory: &Path) -> bool {
     let names = DataDir::new(directory, true).list().unwrap_or_default();
     names.iter().any(|name| segment_number(name).is_some())
 }
 
-/// Refuses a directory without a log that has other files of a replica. An interrupted restore or a
-/// lost log leaves them.
+/// Rejects a directory that contains snapshots but no log, which indicates an interrupted restore
+/// or a lost log.
 pub fn check_complete(directory: &Path) -> Result<(), StorageError> {
     if has_log(directory) {
         Ok(())
@@ -68,11 +68,11 @@ pub fn check_complete(directory: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// As [`check_complete`], for a directory that is known to have no log.
+/// Like [`check_complete`], for a directory already known to have no log.
 pub(super) fn check_unused(path: &Path, files: &dyn Files) -> Result<(), StorageError> {
     let names = files.list().map_err(StorageError::io("read", path))?;
-    // Only snapshot files show that a log is missing. An unfinished segment is harmless: the first
-    // start may have been interrupted while it wrote one.
+    // Only snapshot files imply a missing log. A temporary segment is harmless, since it can be
+    // left by an interrupted first startup.
     let is_snapshot = |name: &String| is_segment_or_snapshot(name) && name.contains(".snapshot");
     match names.into_iter().find(is_snapshot) {
         None => Ok(()),
@@ -83,7 +83,7 @@ pub(super) fn check_unused(path: &Path, files: &dyn Files) -> Result<(), Storage
     }
 }
 
-/// Reads a directory. `None` if there is no log.
+/// Loads a data directory, returning `None` if it has no log.
 pub(super) fn load(
     path: &Path,
     files: &Arc<dyn Files>,
@@ -115,9 +115,9 @@ pub(super) fn load(
     }
 }
 
-/// A log that was read from disk.
+/// A log loaded from disk.
 pub(super) struct Log {
-    /// The head of the newest segment, updated by all records after it.
+    /// The newest segment's header, updated to reflect the records after it.
     pub(super) head: SegmentHeader,
     /// The segments that are still needed, oldest first.
     pub(super) segments: Vec<Segment>,
@@ -126,14 +126,14 @@ pub(super) struct Log {
     pub(super) tail: Tail,
 }
 
-/// A segment, and the last entry before it.
+/// A segment's number and the index of the last entry before it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Segment {
     pub(super) number: u64,
     pub(super) log_end: u64,
 }
 
-/// The decoded records of a segment.
+/// A segment's decoded records.
 struct SegmentContents {
     number: u64,
     head: SegmentHeader,
@@ -145,14 +145,15 @@ pub(super) struct Tail {
     pub(super) segment: Bytes,
     /// The offset of the segment's last valid record.
     pub(super) last_record: usize,
-    /// The offset of the next record.
+    /// The offset at which to write the next record.
     pub(super) end: usize,
 }
 
-/// Records that don't continue the log before them.
+/// A discontinuity in the log.
 #[derive(Debug, thiserror::Error)]
 enum LogGap {
-    #[error("it continues after entry {} of term {}, and the log before it ends at entry {} of term {}", .after.index, .after.term, .log_end.index, .log_end.term)]
+    #[error("the segment starts after entry {} (term {}), but the preceding log ends at entry {} \
+         (term {})", .after.index, .after.term, .log_end.index, .log_end.term)]
     Segment {
         after: LogPosition,
         log_end: LogPosition,
@@ -162,7 +163,7 @@ enum LogGap {
 }
 
 impl Log {
-    /// Reads the newest segment, and those before it that have entries after the log's base.
+    /// Reads the newest segment and any older ones that contain entries after the log's base.
     pub(super) fn read(path: &Path, files: &dyn Files) -> Result<Option<Self>, StorageError> {
         let names = files.list().map_err(StorageError::io("read", path))?;
         let Some(newest) = names.iter().filter_map(|name| segment_number(name)).max() else {
@@ -174,10 +175,10 @@ impl Log {
         // one, a later segment was lost.
         if contents.batches.last().is_some_and(|last| last.is_end) {
             let next = path.join(segment_name(newest + 1));
-            return Err(StorageError::damaged(&next, "it is missing"));
+            return Err(StorageError::damaged(&next, "file is missing"));
         }
 
-        // Read backwards until a segment begins at or before the base.
+        // Read segments in reverse until one begins at or before the base.
         let head = contents.head.clone();
         let mut segments = vec![contents];
         while let Some(oldest) = segments.last()
@@ -188,7 +189,7 @@ impl Log {
             segments.push(contents);
         }
 
-        // Replay them forwards, from the last entry before the oldest one.
+        // Replay the segments in order, starting from the position just before the oldest.
         let mut log = Self {
             head,
             segments: Vec::with_capacity(segments.len()),
@@ -210,8 +211,7 @@ impl Log {
         Ok(Some(log))
     }
 
-    /// Adds the records of the next segment to the log. Returns the reason if they do not continue
-    /// it.
+    /// Appends a segment's records to the log, failing if they aren't contiguous with it.
     fn replay(
         &mut self,
         number: u64,
@@ -250,8 +250,7 @@ impl Log {
                 term: last.term,
             };
 
-            // A batch replaces all entries from its first index on, as Raft did when it was
-            // written.
+            // Truncate from the batch's first index, as Raft did when the batch was written.
             let first_index = first.index;
             let kept = self
                 .entries
@@ -279,7 +278,7 @@ fn read_segment(
     };
 
     let first = framing::read(number, &segment, 0).map_err(|reason| damaged_at(0, &reason))?;
-    let (payload, mut end) = first.ok_or_else(|| damaged_at(0, &"its first record is missing"))?;
+    let (payload, mut end) = first.ok_or_else(|| damaged_at(0, &"missing segment header"))?;
     let head = SegmentHeader::decode(payload).map_err(|error| damaged_at(0, &error))?;
     if head.format != FORMAT {
         return Err(StorageError::Format {
@@ -290,7 +289,7 @@ fn read_segment(
     }
     if head.segment_bytes != segment.len() as u64 {
         let reason = format!(
-            "it is cut short: it has {} bytes of {}",
+            "file is {} bytes, expected {}",
             segment.len(),
             head.segment_bytes
         );
@@ -322,7 +321,7 @@ fn read_segment(
     ))
 }
 
-/// Checks that valid records do not contradict each other. Raft would panic otherwise.
+/// Describes any inconsistency between individually valid records, which would make Raft panic.
 fn find_inconsistency(saved: &PersistedState) -> Option<String> {
     let metadata = saved.snapshot.metadata.clone().unwrap_or_default();
     let base = saved.base;
@@ -332,7 +331,7 @@ fn find_inconsistency(saved: &PersistedState) -> Option<String> {
         .entries
         .iter()
         .find(|entry| entry.index == metadata.index);
-    // If the snapshot is not among the entries, it can only be at the base.
+    // If the snapshot's index isn't among the entries, it must be the base.
     let term = at_snapshot.map_or(base.term, |entry| entry.term);
     let expected = base.index + saved.entries.len() as u64;
 
@@ -340,12 +339,13 @@ fn find_inconsistency(saved: &PersistedState) -> Option<String> {
         Some(format!("the log ends at entry {last}, not {expected}"))
     } else if !(base.index..=last).contains(&metadata.index) || term != metadata.term {
         Some(format!(
-            "the snapshot is of entry {} of term {}, and the log goes from {} to {last}, with term {term} there",
+            "the snapshot at entry {} (term {}) does not match the log, which spans {} to {last} \
+             and has term {term} there",
             metadata.index, metadata.term, base.index
         ))
     } else if !(metadata.index..=last).contains(&commit) {
         Some(format!(
-            "entry {commit} was committed, and the log goes from {} to {last}",
+            "commit index {commit} is outside the log range {} to {last}",
             metadata.index
         ))
     } else {

@@ -1,7 +1,7 @@
-//! Reads the snapshot and the entries after it from a damaged data directory. Writes nothing.
+//! Recovers what it can from a damaged data directory without modifying it.
 //!
-//! A replica needs all its files to start. A copy of its state needs only the entries that the
-//! snapshot does not cover.
+//! A replica needs all of its files intact to start, but reconstructing its state only requires the
+//! snapshot and the entries after it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use super::snapshot_files::SnapshotFiles;
 #[derive(Debug)]
 pub struct SalvagedLog {
     pub identity: Identity,
-    /// The snapshot, and the entries after it up to the first one that is damaged.
+    /// The snapshot and subsequent entries, up to the first damaged one.
     pub saved: PersistedState,
-    /// Whether the damage is only in entries that the snapshot covers.
+    /// Whether the damage is confined to entries that the snapshot covers.
     pub is_complete: bool,
 }
 
@@ -33,17 +33,18 @@ enum Record {
     Damage,
 }
 
-/// Reads the snapshot and as many entries after it as possible. `None` if the snapshot cannot be
-/// read, or if the head of the newest segment, which names the snapshot, cannot be read.
+/// Reads the snapshot and as many subsequent entries as possible.
+///
+/// Returns `None` if the snapshot is unreadable, or if the newest segment's header, which
+/// references it, is unreadable.
 pub fn salvage(directory: &Path) -> Option<SalvagedLog> {
     let files: Arc<dyn Files> = Arc::new(DataDir::new(directory, true));
     files.lock().ok()?;
     let names = files.list().ok()?;
     let numbers = || names.iter().filter_map(|name| segment_number(name));
     let newest = numbers().max()?;
-    // A missing segment between two others is read as damage. If the oldest segment is missing, the
-    // head of the next one shows the gap. `take` bounds the work if a stray file has a far lower
-    // number.
+    // A missing middle segment is treated as damage, and a missing oldest segment shows up as a gap
+    // in the next header. `take` bounds the work if a stray file has a much lower number.
     let older = (numbers().min()?..newest).rev().take(names.len());
 
     let mut segments = vec![read_records(files.as_ref(), newest)];
@@ -75,8 +76,7 @@ pub fn salvage(directory: &Path) -> Option<SalvagedLog> {
         log.add(record);
     }
 
-    // Damage may have cost committed entries, and the commit index must stay within the log that is
-    // left.
+    // Committed entries may have been lost, so clamp the commit index to the surviving log.
     let commit = hard_state.commit.max(head.hard_state.commit);
     hard_state.commit = commit.clamp(base.index, log.end().index);
 
@@ -95,13 +95,13 @@ pub fn salvage(directory: &Path) -> Option<SalvagedLog> {
     })
 }
 
-/// The entries after a snapshot, from the records so far.
+/// The post-snapshot entries reconstructed so far.
 struct Replay {
     /// The last entry in the snapshot.
     base: LogPosition,
     entries: Vec<Entry>,
-    /// Whether `entries` has no gap so far. Damage clears it, until a later record shows that the
-    /// damaged records had no entry that is needed.
+    /// Whether `entries` is complete so far. Cleared by damage, and set again if a later record
+    /// shows that nothing needed was lost.
     is_complete: bool,
 }
 
@@ -122,14 +122,14 @@ impl Replay {
                 self.entries.clear();
                 self.is_complete = true;
             }
-            // Two Raft logs with the same last index and term are equal. So if a segment continues
-            // exactly where the replayed entries end, earlier damage has cost no entry.
+            // By Raft's log matching property, no entries were lost to earlier damage if this
+            // segment starts exactly where the replayed entries end.
             Record::SegmentHeader(head) => self.is_complete = head.log_end == self.end(),
             Record::Batch(batch) => self.add_entries(batch.entries),
         }
     }
 
-    /// Adds the entries of a batch, unless entries before them may be missing.
+    /// Appends a batch's entries, unless earlier entries may be missing.
     fn add_entries(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else {
             return;
@@ -151,7 +151,7 @@ impl Replay {
     }
 }
 
-/// The records of a segment. After damage it continues at the next valid header.
+/// Reads a segment's records, skipping ahead to the next valid header after any damage.
 fn read_records(files: &dyn Files, number: u64) -> Vec<Record> {
     let Ok(segment) = files.read(&segment_name(number)).map(Bytes::from) else {
         return vec![Record::Damage];

@@ -1,4 +1,4 @@
-//! Reads and writes snapshot files, on any thread.
+//! Snapshot file I/O, usable from any thread.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,8 +12,8 @@ use super::error::StorageError;
 use super::files::{Files, snapshot_name, temp_name};
 use crate::raft::storage::records::SnapshotFile;
 
-/// The most bytes written between two syncs. The log is on the same disk, and its syncs wait
-/// for this one.
+/// Maximum number of bytes written between syncs. The log shares the disk, so a large sync would
+/// delay its writes.
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone)]
@@ -23,13 +23,14 @@ pub struct SnapshotFiles {
 }
 
 impl SnapshotFiles {
-    /// Writes a snapshot and makes it durable. It becomes valid when the log names it.
+    /// Writes and syncs a snapshot file. It only takes effect once the log references it.
     pub fn write(&self, snapshot: &Snapshot) -> Result<SnapshotFile, StorageError> {
         let metadata = snapshot.metadata.clone().unwrap_or_default();
         self.write_parts(metadata, [&snapshot.data])
     }
 
-    /// Like [`Self::write`], with the data in parts of any size. It holds one part at a time.
+    /// Like [`Self::write`], but streams arbitrarily sized parts, holding only one in memory at a
+    /// time.
     pub fn write_parts(
         &self,
         metadata: SnapshotMetadata,
@@ -45,8 +46,8 @@ impl SnapshotFiles {
 
         let written = self.write_file(&name, parts);
         if written.is_err() {
-            // The disk may be full, and the next snapshot has another name, so it would not replace
-            // this file.
+            // Remove the partial file. The disk may be full, and the next snapshot will have a
+            // different name, so it won't overwrite this one.
             let _ = self.files.remove(&temp_name(&name));
         }
         written.map_err(StorageError::io("write", &self.path.join(&name)))?;
@@ -83,7 +84,7 @@ impl SnapshotFiles {
         self.files.sync()
     }
 
-    /// Reads and checks the data of a snapshot.
+    /// Reads a snapshot's data and verifies its length and checksum.
     pub fn read(&self, file: &SnapshotFile) -> Result<Bytes, StorageError> {
         let name = snapshot_name(file.index());
         let path = self.path.join(&name);
@@ -93,11 +94,11 @@ impl SnapshotFiles {
             .map_err(StorageError::reading(&path))?;
 
         if data.len() as u64 != file.length {
-            let reason = format!("it has {} bytes of {}", data.len(), file.length);
+            let reason = format!("file is {} bytes, expected {}", data.len(), file.length);
             return Err(StorageError::damaged(&path, reason));
         }
         if trimtab_proto::checksum(&data) != file.checksum {
-            return Err(StorageError::damaged(&path, "its checksum does not match"));
+            return Err(StorageError::damaged(&path, "checksum mismatch"));
         }
         Ok(data.into())
     }

@@ -1,4 +1,4 @@
-//! The log and the snapshots of a replica, open for writing.
+//! The write path for a replica's log and snapshots.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,61 +19,63 @@ use super::snapshot_files::SnapshotFiles;
 use super::sync_times::SyncTimes;
 use crate::raft::storage::records::{Batch, Identity, LogPosition, SegmentHeader, SnapshotFile};
 
-/// The length of a segment, unless one record needs more. A new segment is written completely,
-/// which delays one round by some milliseconds. Then the sync of a record writes only the record.
+/// Segment size, unless a single record needs more.
+///
+/// Segments are fully written when they're created. That delays one round by a few milliseconds,
+/// but later syncs only have to write the record itself.
 const SEGMENT_BYTES: usize = 1 << 20;
 
-/// The data that one Raft round makes durable.
+/// The state to persist for one Raft round.
 #[derive(Debug, Clone, Copy)]
 pub struct Round<'a> {
-    /// A snapshot received from the leader. It replaces snapshot and log.
+    /// A snapshot from the leader, which replaces the current snapshot and log.
     pub installed: Option<&'a Snapshot>,
-    /// Entries to append. They replace all entries from the index of the first one on.
+    /// Entries to append, replacing any existing entries at or after their starting index.
     pub entries: &'a [Entry],
-    /// Written together with the entries.
+    /// The hard state, persisted atomically with the entries.
     pub hard_state: &'a HardState,
 }
 
 /// A replica's durable state.
 ///
-/// Writes return when the data is on disk. One process may have it open. After an error it writes
-/// nothing more until it is opened again.
+/// Only one process can have the directory open, and writes block until the data is on disk. After
+/// a log write fails, further writes are rejected until [`Storage::reopen`] succeeds.
 #[derive(Debug)]
 pub struct Storage {
     path: PathBuf,
     files: Arc<dyn Files>,
     segment_bytes: usize,
-    /// The first record of the next segment.
+    /// The header to write at the start of the next segment.
     head: SegmentHeader,
     /// The segments that are still needed, oldest first.
     segments: Vec<Segment>,
-    /// The newest segment. `None` after an error.
+    /// The active segment, or `None` after a write error.
     newest: Option<ActiveSegment>,
-    /// The length of the last record that was passed to a write. A new segment has room for a
-    /// record of this length, even if it is created without one.
+    /// Size of the most recently attempted record. New segments always have room for a record this
+    /// large, even if they're created empty.
     record_bytes: usize,
     sync_times: Arc<SyncTimes>,
 }
 
-/// The segment to which records are appended.
+/// The segment currently being appended to.
 #[derive(Debug)]
 struct ActiveSegment {
     file: Box<dyn WriteAt>,
     number: u64,
-    /// The offset of the next record.
+    /// The offset at which to write the next record.
     end: usize,
 }
 
 impl Storage {
-    /// Opens the data directory, or creates it. An existing one keeps its identity. Only the
-    /// replica id must match `identity`.
+    /// Opens or creates the data directory. An existing directory keeps its stored identity, and
+    /// only its replica ID has to match `identity`.
     pub fn open(directory: &Path, identity: Identity) -> Result<Self, StorageError> {
         let files = DataDir::create(directory).map_err(StorageError::io("open", directory))?;
         Self::open_on(directory, Arc::new(files), SEGMENT_BYTES, identity)
     }
 
-    /// As [`Storage::open`], with other files and another segment length. `path` is used in
-    /// messages only.
+    /// Like [`Storage::open`], but with a custom file system and segment size. `path` is only used
+    /// in error messages.
     pub fn open_on(
         path: &Path,
         files: Arc<dyn Files>,
@@ -121,9 +123,10 @@ impl Storage {
         }
     }
 
-    /// Creates the data directory of a replica that starts with `snapshot`. No replica starts there
-    /// before all of it is on disk. `settle` is the delay of the first start: see
-    /// [`Storage::settle_time`].
+    /// Creates a data directory from `snapshot`.
+    ///
+    /// A replica can't start from the directory until it's fully written. See
+    /// [`Storage::settle_time`] for the meaning of `settle`.
     pub fn create(
         directory: &Path,
         identity: Identity,
@@ -136,14 +139,14 @@ impl Storage {
         let mut storage = Self::unopened(directory, Arc::new(files), SEGMENT_BYTES, identity);
         storage.head.settle_ms = u64::try_from(settle.as_millis()).unwrap_or(u64::MAX);
 
-        // The state is loaded to check that the disk returns what was written.
+        // Read the state back to verify the write.
         let result = storage
             .bootstrap(identity.cluster_id, snapshot, hard_state)
             .and_then(|()| storage.load());
         if result.is_err() {
             let names = storage.files.list().unwrap_or_default();
             for name in names.iter().filter(|name| is_segment_or_snapshot(name)) {
-                // A failed removal is ignored, so that the caller gets the original error.
+                // Ignore cleanup failures so that the original error is returned.
                 let _ = storage.files.remove(name);
             }
         }
@@ -158,35 +161,37 @@ impl Storage {
         &self.path
     }
 
-    /// How long the replica must wait before it serves its registry. Set for the first start after
-    /// [`Storage::create`], as long as the log is empty.
+    /// Returns how long to wait before serving the registry. Only set on the first startup after
+    /// [`Storage::create`], while the log is still empty.
     pub fn settle_time(&self) -> Option<Duration> {
         let is_new = self.head.settle_ms > 0 && self.head.log_end == self.head.base;
         is_new.then(|| Duration::from_millis(self.head.settle_ms))
     }
 
-    /// Reads and checks everything on disk. `None` if the replica has no cluster yet.
+    /// Loads and validates the persisted state, returning `None` before bootstrapping.
     ///
     /// # Errors
     ///
-    /// When anything cannot be read, is damaged or inconsistent. Nothing is skipped.
+    /// Returns an error if any data is unreadable, damaged or inconsistent.
     pub fn load(&self) -> Result<Option<PersistedState>, StorageError> {
         let found = recovery::load(&self.path, &self.files)?;
         Ok(found.and_then(|(_, saved)| saved))
     }
 
-    /// The time to write and sync each record of the log.
+    /// Returns write and sync latencies for the write-ahead log.
     pub(crate) fn sync_times(&self) -> Arc<SyncTimes> {
         Arc::clone(&self.sync_times)
     }
 
-    /// Opens the directory again after its disk has failed. Data that was not synced is read from
-    /// the disk, and written and synced again. There must be room for a new segment.
+    /// Reopens the directory after a disk failure.
+    ///
+    /// Data that may not have been synced is reread, rewritten and synced again. The disk must have
+    /// room for a new segment.
     ///
     /// # Errors
     ///
-    /// As [`Storage::open`], and when the directory has another identity than before. The caller
-    /// may try again.
+    /// Fails for the same reasons as [`Storage::open`], or if the directory's identity has changed.
+    /// It's safe to retry after an error.
     pub fn reopen(&mut self) -> Result<(), StorageError> {
         self.newest = None;
 
@@ -197,11 +202,11 @@ impl Storage {
             .map_err(opening())
             .and_then(|()| Log::read(&self.path, self.files.as_ref()));
         let Ok(Some(log)) = read else {
-            // If the files are missing, that is reported instead of the error of the read. The disk
-            // may not be mounted yet, so the caller should try again.
+            // Report missing files in preference to the read error. That error is retryable, which
+            // matters if the disk just hasn't been mounted yet.
             self.check_files()?;
             read?;
-            return Err(opening()(io::Error::other("there is no log")));
+            return Err(opening()(io::Error::other("no log found")));
         };
 
         if log.head.identity != self.head.identity {
@@ -214,22 +219,23 @@ impl Storage {
 
         self.check_files()?;
         self.resume(log)?;
-        // A new segment proves that the disk has room. A full disk may still take records in the
-        // old segment, and the replica would fail again as soon as it needs the next file.
+        // Create a new segment to verify that there's free space. A full disk can still accept
+        // writes to the preallocated segment, only to fail again when the next one is needed.
         self.start_segment(None)
     }
 
-    /// Checks that the files needed for a restart still have their names. Writes to a deleted file
-    /// return no error.
+    /// Checks that the files needed for a restart still exist, since writes to a deleted file
+    /// succeed silently.
     ///
     /// # Errors
-    /// [`StorageError::Deleted`] when one is missing.
+    ///
+    /// Returns [`StorageError::Deleted`] if a file is missing.
     pub fn check_files(&self) -> Result<(), StorageError> {
         let names = match self.files.list() {
             Ok(names) => names,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            // Another error does not show that a file is missing: the process may just have too
-            // many files open. So the check is skipped.
+            // Other errors, such as running out of file descriptors, don't imply a missing file, so
+            // skip the check.
             Err(_) => return Ok(()),
         };
 
@@ -248,14 +254,14 @@ impl Storage {
         }
     }
 
-    /// Continues at the end of a log that was read.
+    /// Prepares to append to a log loaded from disk.
     fn resume(&mut self, log: Log) -> Result<(), StorageError> {
         let number = log.segments.last().map_or(0, |segment| segment.number);
         let name = segment_name(number);
 
-        // The last record may be only in the system's cache, so it is written and synced again
-        // before the replica relies on it. Parts of a torn record may follow it. They are
-        // overwritten with the marker, because behind a later record they would look like damage.
+        // The last record may only exist in the page cache, so rewrite and sync it before relying
+        // on it. Also erase any remnants of a torn record, which would look like damage after later
+        // appends.
         let start = log.tail.last_record;
         let end = log.tail.end;
         let mut rest = log.tail.segment[start..].to_vec();
@@ -276,11 +282,11 @@ impl Storage {
         Ok(())
     }
 
-    /// Adds the replica to a cluster, with its first snapshot and hard state.
+    /// Assigns the directory to a cluster and writes its initial snapshot and hard state.
     ///
     /// # Errors
     ///
-    /// When a write fails. Then nothing is changed.
+    /// Returns an error if a write fails. The change is atomic, so it's never partially applied.
     pub fn bootstrap(
         &mut self,
         cluster_id: u64,
@@ -295,12 +301,12 @@ impl Storage {
         })
     }
 
-    /// Makes one round durable.
+    /// Persists one round.
     ///
     /// # Errors
     ///
-    /// When a write or a sync fails, or the entries leave a gap. Then all, some or none of it may
-    /// be on disk.
+    /// Returns an error if a write or sync fails, or if the entries would leave a gap in the log.
+    /// After an I/O error, any amount of the data may have reached the disk.
     pub fn save(&mut self, round: Round<'_>) -> Result<(), StorageError> {
         let installed = round
             .installed
@@ -311,7 +317,7 @@ impl Storage {
         {
             return Err(StorageError::Inconsistent {
                 path: self.path.clone(),
-                reason: format!("the log ends at {log_end}, the entries begin at {first}"),
+                reason: format!("the log ends at {log_end}, but the new entries start at {first}"),
             });
         }
 
@@ -328,8 +334,8 @@ impl Storage {
             self.head.log_end = at;
         }
 
-        // Only the head of a segment can name a snapshot, so an installed snapshot always begins a
-        // new segment. Snapshot and record then become valid together.
+        // Only a segment header can reference a snapshot, so installing one always starts a new
+        // segment. The snapshot and the record then take effect atomically.
         if round.installed.is_none() && self.has_room() {
             self.append(record)?
         } else {
@@ -346,8 +352,7 @@ impl Storage {
         Ok(())
     }
 
-    /// Whether the newest segment has room for the last record, and for the record that ends the
-    /// segment.
+    /// Returns whether the active segment can fit the pending record plus an end-of-segment record.
     fn has_room(&self) -> bool {
         let end = self.newest.as_ref().map_or(0, |newest| newest.end);
         let needed = self.record_bytes.next_multiple_of(SECTOR_BYTES) + SECTOR_BYTES;
@@ -355,8 +360,8 @@ impl Storage {
     }
 
     fn append(&mut self, record: Vec<u8>) -> Result<(), StorageError> {
-        // The segment is taken out and put back only after the sync. So an error leaves `None`, and
-        // nothing more is written through this file handle.
+        // Take the segment and only put it back after a successful sync, so that its file handle is
+        // never reused after an error.
         let mut newest = self.newest.take().ok_or_else(|| self.poisoned_error())?;
         let record = framing::seal(newest.number, newest.end, record);
 
@@ -379,7 +384,7 @@ impl Storage {
         StorageError::io("write", &self.path)(reason)
     }
 
-    /// Access to the snapshot files for other threads.
+    /// Returns a handle for accessing snapshot files from other threads.
     pub fn snapshot_files(&self) -> SnapshotFiles {
         SnapshotFiles {
             path: self.path.clone(),
@@ -391,11 +396,12 @@ impl Storage {
         self.head.snapshot.as_ref()
     }
 
-    /// Replaces the snapshot with a newer one that was written, and cuts the log up to `base`.
+    /// Switches to a newly written snapshot and discards log entries up to `base`.
     ///
     /// # Errors
     ///
-    /// When a write or a sync fails. Then nothing is replaced.
+    /// Returns an error if a write or sync fails. The switch is atomic, so it's never partially
+    /// applied.
     pub fn compact(
         &mut self,
         snapshot: SnapshotFile,
@@ -408,14 +414,14 @@ impl Storage {
         self.start_segment(None)
     }
 
-    /// Creates a segment with the current head, and with the record `round`, if there is one. Both
-    /// count as soon as the file has its final name.
+    /// Creates a segment containing the current header and, optionally, a round's record. Both take
+    /// effect when the file is renamed into place.
     fn start_segment(&mut self, round: Option<Vec<u8>>) -> Result<(), StorageError> {
         if self.newest.is_none() && !self.segments.is_empty() {
             return Err(self.poisoned_error());
         }
-        // A missing file is reported first. Otherwise the log would continue in a directory from
-        // which the replica cannot start again.
+        // Check for missing files first, to avoid extending a log that the replica couldn't restart
+        // from.
         self.check_files()?;
 
         let number = self.segments.last().map_or(1, |newest| newest.number + 1);
@@ -427,11 +433,11 @@ impl Storage {
     }
 
     fn try_start_segment(&mut self, number: u64, round: Option<Vec<u8>>) -> io::Result<()> {
-        // As in `append`, an error below leaves `None`, so that nothing more is written.
+        // As in `append`, an error leaves `newest` unset to block further writes.
         let previous = self.newest.take();
 
-        // The segment must hold three records: the head, the round, and the record that ends it.
-        // Each may end in an almost empty sector, so some sectors are added.
+        // Leave room for the header, the round and the end-of-segment record, each of which is
+        // padded to a sector boundary.
         let needed = self.head.encoded_len() + self.record_bytes + 4 * SECTOR_BYTES;
         let length = needed
             .next_multiple_of(SECTOR_BYTES)
@@ -446,8 +452,7 @@ impl Storage {
         let end = content.len();
         content.resize(length, UNUSED);
 
-        // The file gets its name only after its content is durable. So after a crash the new
-        // segment exists completely or not at all.
+        // Sync before renaming, so that a crash never leaves a partial segment.
         let name = segment_name(number);
         let new = temp_name(&name);
         let mut file = self.files.create(&new)?;
@@ -457,8 +462,8 @@ impl Storage {
         self.files.sync()?;
 
         if let Some(mut previous) = previous {
-            // The end record shows that a copy of the directory lacks the newest segment. A restart
-            // finds that segment by its name, so the record needs no sync.
+            // The end record is only there to detect a copied directory that's missing its newest
+            // segment. Restarts find segments by name, so it doesn't need a sync.
             let record = framing::seal(previous.number, previous.end, Batch::end_record());
             previous.file.write_at(previous.end, &record)?;
         }
@@ -467,18 +472,18 @@ impl Storage {
             number,
             log_end: self.head.log_end.index,
         });
-        // The delay after a restore belongs only in the head of the first segment.
+        // The post-restore settle time only applies to the first segment.
         self.head.settle_ms = 0;
         self.remove_old()?;
         self.newest = Some(ActiveSegment { file, number, end });
         Ok(())
     }
 
-    /// Removes segments without an entry after the log's base, and snapshots before the latest.
+    /// Deletes superseded snapshots and segments that have no entries after the log's base.
     fn remove_old(&mut self) -> io::Result<()> {
         let base = self.head.base.index;
-        // `log_end` is the last entry before a segment. So the newest segment that begins at or
-        // before the base has, with the later ones, all entries after the base.
+        // `log_end` is the last entry before a segment, so keep everything from the newest segment
+        // that starts at or before the base.
         let first_needed = self
             .segments
             .iter()

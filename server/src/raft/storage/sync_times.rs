@@ -1,4 +1,4 @@
-//! The times that records of the log take to be written and synced.
+//! Tracks write-ahead log sync latency.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -8,19 +8,19 @@ use prometheus_client::metrics::histogram::Histogram;
 
 use crate::latency_histogram;
 
-/// A leader whose sync takes this long can lose its leadership.
+/// Sync latency at which a leader risks losing leadership.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// A disk is slow after this number of slow syncs within [`WINDOW`]. One can be a pause of the
-/// process.
+/// Number of slow syncs within [`WINDOW`] before the disk is considered slow. A single one could
+/// just be a process pause.
 const SLOW_SYNCS: usize = 3;
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// The Raft thread records the times, and other threads read them.
+/// Sync latencies, recorded by the Raft thread and read by others.
 #[derive(Debug)]
 pub(crate) struct SyncTimes {
     histogram: Histogram,
-    /// The last slow syncs, the newest first.
+    /// The most recent slow syncs, newest first.
     slow: Mutex<VecDeque<SlowSync>>,
 }
 
@@ -50,12 +50,12 @@ impl SyncTimes {
         }
     }
 
-    /// All times, in seconds.
+    /// Returns the latency histogram, in seconds.
     pub(crate) fn histogram(&self) -> Histogram {
         self.histogram.clone()
     }
 
-    /// The longest of the last slow syncs, if the disk is slow.
+    /// Returns the worst recent sync latency if the disk is considered slow.
     pub(crate) fn slowness(&self, now: Instant) -> Option<Duration> {
         let slow = self.slow.lock();
         let oldest = slow.get(SLOW_SYNCS - 1)?;

@@ -1,7 +1,7 @@
-//! A disk in memory that loses unsynced data, tears writes, fills up and fails. The simulation uses
-//! this file, too.
+//! An in-memory disk that can lose unsynced data, tear writes, fill up and fail. Shared with the
+//! simulation.
 
-#![allow(dead_code, reason = "unit tests and the simulation each use a part")]
+#![allow(dead_code, reason = "unit tests and the simulation each use a subset")]
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,11 +10,11 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use trimtab_server::raft::storage::files::{Files, WriteAt};
 
-/// Size of a sector. A sector is written completely or not at all.
+/// The unit of atomic writes.
 const SECTOR_BYTES: usize = 512;
 
-/// One machine's disk, with one data directory. It outlives the processes that use it. Clones are
-/// the same disk.
+/// A cloneable handle to a simulated disk, which holds one data directory and outlives the
+/// processes that use it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disk(Arc<Mutex<Image>>);
 
@@ -22,17 +22,18 @@ pub(crate) struct Disk(Arc<Mutex<Image>>);
 struct Image {
     contents: BTreeMap<u64, Content>,
     last_id: u64,
-    /// Names of contents, as a reader sees them.
+    /// Maps file names to content IDs, as seen by readers.
     names: BTreeMap<String, u64>,
-    /// The names after a power loss, except for some of the later `changes`.
+    /// The durable directory entries. A power loss keeps these plus an arbitrary subset of
+    /// `changes`.
     synced_names: BTreeMap<String, u64>,
     changes: Vec<NameChange>,
-    /// The process that may use the disk.
+    /// The process currently attached to the disk.
     process: u64,
     /// Number of writes and syncs until the disk fails.
     fails_after: Option<u64>,
     is_failing: bool,
-    /// Whether a failure of the disk stands for a killed process.
+    /// Whether the injected failure represents a power loss rather than an I/O error.
     is_losing_power: bool,
     bytes_max: Option<usize>,
     syncs: u64,
@@ -63,7 +64,8 @@ impl NameChange {
 }
 
 impl Disk {
-    /// Opens the disk for a new process. A crash, or another process, ends its access.
+    /// Attaches a new process to the disk. It loses access on a crash or when another process
+    /// attaches.
     pub(crate) fn attach(&self) -> Arc<dyn Files> {
         let mut image = self.image();
         image.process += 1;
@@ -73,8 +75,8 @@ impl Disk {
         })
     }
 
-    /// Simulates a power loss. For each sector and each name that was not synced, `is_kept` decides
-    /// whether the disk keeps it.
+    /// Simulates a power loss, calling `is_kept` to decide whether each unsynced sector and
+    /// directory change survives.
     pub(crate) fn crash(&self, mut is_kept: impl FnMut() -> bool) {
         let image = &mut *self.image();
         image.process += 1;
@@ -98,30 +100,30 @@ impl Disk {
         image.drop_unlinked();
     }
 
-    /// Makes the disk fail after this number of operations, until it is repaired.
+    /// Makes the disk fail after the given number of operations, until it's healed.
     pub(crate) fn fail_after(&self, operations: u64) {
         self.image().fails_after = Some(operations);
     }
 
-    /// Kills the process after this number of disk operations.
+    /// Kills the process after the given number of disk operations.
     pub(crate) fn lose_power_after(&self, operations: u64) {
         let mut image = self.image();
         image.fails_after = Some(operations);
         image.is_losing_power = true;
     }
 
-    /// Whether a failure means that the process was killed.
+    /// Returns whether the injected failure represents a power loss.
     pub(crate) fn is_losing_power(&self) -> bool {
         self.image().is_losing_power
     }
 
-    /// Limits the free space to this number of bytes.
+    /// Limits free space to `bytes`.
     pub(crate) fn set_free_space(&self, bytes: usize) {
         let mut image = self.image();
         image.bytes_max = Some(image.used_bytes() + bytes);
     }
 
-    /// Ends all failures, and the limit of the free space.
+    /// Clears all injected failures and the free space limit.
     pub(crate) fn heal(&self) {
         let mut image = self.image();
         image.fails_after = None;
@@ -130,19 +132,19 @@ impl Disk {
         image.bytes_max = None;
     }
 
-    /// Number of syncs so far.
+    /// Returns the number of syncs so far.
     pub(crate) fn syncs(&self) -> u64 {
         self.image().syncs
     }
 
-    /// All files as a reader sees them.
+    /// Returns all files as a reader would see them.
     pub(crate) fn files(&self) -> BTreeMap<String, Vec<u8>> {
         let image = self.image();
         let file = |(name, id): (&String, &u64)| (name.clone(), image.contents[id].cached.clone());
         image.names.iter().map(file).collect()
     }
 
-    /// Replaces all files. The new files are synced.
+    /// Replaces the disk's contents with `files`, fully synced.
     pub(crate) fn replace(&self, files: BTreeMap<String, Vec<u8>>) {
         let image = &mut *self.image();
         image.changes.clear();
@@ -204,7 +206,7 @@ impl MountedDisk {
         Ok(image)
     }
 
-    /// The disk, for an operation that may fail.
+    /// Locks the disk for a write, returning any injected failure.
     fn writable(&self) -> io::Result<MutexGuard<'_, Image>> {
         let mut image = self.image()?;
         match image.fails_after {
@@ -309,8 +311,8 @@ impl WriteAt for OpenFile {
         let mut image = match self.attached.writable() {
             Ok(image) => image,
             Err(error) => {
-                // As on Linux: the data of a failed sync stays in the system's cache and looks
-                // written, but no later sync writes it.
+                // As on Linux, data from a failed sync stays readable in the page cache but is
+                // never written by a later sync.
                 if let Ok(mut image) = self.attached.image()
                     && !image.is_losing_power
                     && let Some(content) = image.contents.get_mut(&id)

@@ -1,4 +1,4 @@
-//! Tests of the storage on real files, and on a disk that fails.
+//! Storage tests using real files and a fault-injecting disk.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ const IDENTITY: Identity = Identity {
     cluster_id: 0,
 };
 
-/// Small, so that there are many segments.
+/// A small segment size, to force frequent rotation.
 const SEGMENT_BYTES: usize = 4_096;
 
 fn entries(range: std::ops::RangeInclusive<u64>, term: u64) -> Vec<Entry> {
@@ -64,8 +64,7 @@ fn append(storage: &mut Storage, entries: &[Entry], state: HardState) -> Result<
     })
 }
 
-/// The expected state of a replica that was founded at index 1 and received the entries 2 to 9 of
-/// term 2.
+/// Returns the state after bootstrapping at index 1 and appending entries 2 to 9 in term 2.
 fn expected() -> PersistedState {
     PersistedState {
         hard_state: hard_state(2, 5),
@@ -78,7 +77,7 @@ fn expected() -> PersistedState {
 fn populate(mut storage: Storage) -> Storage {
     assert_eq!(storage.load().expect("loads"), None);
     let bootstrapped = storage.bootstrap(7, &snapshot(1, 1, 10), &hard_state(1, 1));
-    bootstrapped.expect("founds");
+    bootstrapped.expect("bootstraps");
     for index in 2..=9 {
         let appended = append(&mut storage, &entries(index..=index, 2), hard_state(2, 5));
         appended.expect("appends");
@@ -95,14 +94,14 @@ fn open_on(disk: &Disk) -> Result<Storage, StorageError> {
 }
 
 fn loaded(storage: &Storage) -> PersistedState {
-    storage.load().expect("loads").expect("was founded")
+    storage.load().expect("loads").expect("is bootstrapped")
 }
 
 #[test]
 fn killed_replica_has_all_saved_entries_after_a_restart() {
     let directory = tempfile::tempdir().expect("tempdir");
     let running = bootstrapped(directory.path());
-    // The copied files are as a killed process leaves them: never closed.
+    // Copy the files while they're still open, to mimic a killed process.
     let copy = tempfile::tempdir().expect("tempdir");
     for file in std::fs::read_dir(directory.path()).expect("reads") {
         let file = file.expect("reads");
@@ -113,11 +112,11 @@ fn killed_replica_has_all_saved_entries_after_a_restart() {
     assert_eq!((identity.cluster_id, saved), (7, Some(expected())));
     let mut storage = Storage::open(copy.path(), IDENTITY).expect("opens");
     assert_eq!(loaded(&storage), expected());
-    append(&mut storage, &entries(10..=10, 3), hard_state(3, 9)).expect("goes on");
+    append(&mut storage, &entries(10..=10, 3), hard_state(3, 9)).expect("appends");
 }
 
 #[test]
-fn directory_is_used_by_one_replica_alone() {
+fn directory_is_exclusive_to_one_replica() {
     let directory = tempfile::tempdir().expect("tempdir");
     let first = bootstrapped(directory.path());
     let second = Storage::open(directory.path(), IDENTITY).expect_err("is in use");
@@ -129,7 +128,7 @@ fn directory_is_used_by_one_replica_alone() {
         replica_id: 2,
         ..IDENTITY
     };
-    let rejected = Storage::open(directory.path(), other).expect_err("is another's");
+    let rejected = Storage::open(directory.path(), other).expect_err("belongs to another replica");
     let rejected = rejected.to_string();
     assert!(
         rejected.contains("belongs to replica 1 of cluster 0000000000000007, not to replica 2"),
@@ -144,12 +143,12 @@ fn directory_is_used_by_one_replica_alone() {
 }
 
 #[test]
-fn gap_is_refused_and_changes_nothing() {
+fn gap_is_rejected_and_changes_nothing() {
     let disk = Disk::default();
     let mut storage = populate(open_on(&disk).expect("opens"));
     let rejected = append(&mut storage, &entries(11..=12, 3), hard_state(3, 5));
     assert!(matches!(rejected, Err(StorageError::Inconsistent { .. })));
-    append(&mut storage, &[], hard_state(2, 5)).expect("goes on");
+    append(&mut storage, &[], hard_state(2, 5)).expect("appends");
     assert_eq!(loaded(&storage), expected());
 }
 
@@ -164,7 +163,7 @@ fn incomplete_first_segment_is_created_again() {
 }
 
 #[test]
-fn after_failed_write_nothing_is_written_until_disk_is_opened_anew() {
+fn failed_write_blocks_further_writes_until_reopen() {
     let disk = Disk::default();
     let mut storage = populate(open_on(&disk).expect("opens"));
     disk.fail_after(0);
@@ -183,11 +182,11 @@ fn after_failed_write_nothing_is_written_until_disk_is_opened_anew() {
     assert!(error.is_transient(), "{error}");
     storage.reopen().expect("works again");
     assert_eq!(loaded(&storage), expected());
-    append(&mut storage, &entries(10..=10, 2), hard_state(2, 9)).expect("goes on");
+    append(&mut storage, &entries(10..=10, 2), hard_state(2, 9)).expect("appends");
 }
 
 #[test]
-fn disk_that_comes_back_must_be_the_same() {
+fn reopen_rejects_a_different_disk() {
     let directory = tempfile::tempdir().expect("tempdir");
     let (data, aside) = (
         directory.path().join("data"),
@@ -195,7 +194,7 @@ fn disk_that_comes_back_must_be_the_same() {
     );
     let mut storage = bootstrapped(&data);
     std::fs::rename(&data, &aside).expect("renames");
-    // The directory is missing, and then empty, as without its mount.
+    // Simulate an unmounted volume: the directory is first missing, then empty.
     assert!(storage.reopen().expect_err("is not there").is_transient());
     std::fs::create_dir(&data).expect("creates");
     assert!(storage.reopen().expect_err("is empty").is_transient());
@@ -206,10 +205,10 @@ fn disk_that_comes_back_must_be_the_same() {
         },
         directory.path().join("other"),
     );
-    drop(Storage::open(&elsewhere, other).expect("is made"));
+    drop(Storage::open(&elsewhere, other).expect("is created"));
     std::fs::remove_dir(&data).expect("removes");
     std::fs::rename(&elsewhere, &data).expect("renames");
-    let error = storage.reopen().expect_err("is another");
+    let error = storage.reopen().expect_err("directory was replaced");
     assert!(matches!(error, StorageError::Replaced { .. }), "{error}");
     assert!(!error.is_transient());
     std::fs::remove_dir_all(&data).expect("removes");
@@ -219,7 +218,7 @@ fn disk_that_comes_back_must_be_the_same() {
 }
 
 #[test]
-fn full_disk_loses_nothing_and_goes_on_when_there_is_room_for_what_failed() {
+fn full_disk_recovers_without_data_loss_once_the_failed_write_fits() {
     let disk = Disk::default();
     let mut storage = populate(open_on(&disk).expect("opens"));
     disk.set_free_space(0);
@@ -269,7 +268,7 @@ fn old_segments_and_snapshots_are_removed() {
 }
 
 #[test]
-fn snapshot_in_parts_of_any_size_is_read_as_a_whole() {
+fn snapshot_written_in_parts_round_trips() {
     const MIB: usize = 1 << 20;
     let directory = tempfile::tempdir().expect("a directory");
     let files = bootstrapped(directory.path()).snapshot_files();

@@ -1,4 +1,4 @@
-//! Tests of an overloaded replica: it refuses new requests of callers, and completes all others.
+//! Tests that an overloaded replica sheds new client requests but completes everything else.
 
 use std::pin::pin;
 
@@ -20,26 +20,26 @@ use super::super::testing::register;
 use super::recorder::{WAIT_TIMEOUT, wait_for_status};
 use super::single_replica::start_in;
 
-/// An expiry command without leases.
+/// Returns an expiry command with no leases.
 fn expire_leases() -> Command {
     Command::ExpireLeases(ExpireLeases::default())
 }
 
-/// Registrations of this number of instances.
+/// Returns registrations for `count` instances.
 fn registrations(count: usize) -> Vec<Command> {
     let names = (0..count).map(|number| format!("i{number}"));
     names.map(|name| register("catalog", &name)).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn full_queue_refuses_callers_but_no_lease_expiry_and_no_operator() {
+async fn full_queue_rejects_clients_but_admits_expiries_and_operators() {
     let directory = tempfile::tempdir().expect("tempdir");
     let (handle, recorder) = start_in(directory.path());
     wait_for_status(&handle, |status| status.is_caught_up_leader).await;
     let resume = recorder.block();
     let first = handle.clone();
     let first = tokio::spawn(async move { first.propose(register("catalog", "first")).await });
-    // The Raft thread is blocked at the first change, so these reads fill its queue.
+    // The Raft thread is blocked on the first change, so these reads fill its queue.
     while handle.check_capacity(1).is_ok() {
         let reader = handle.clone();
         tokio::spawn(async move { reader.read_barrier().await });
@@ -52,7 +52,7 @@ async fn full_queue_refuses_callers_but_no_lease_expiry_and_no_operator() {
     );
     let lessor = handle.clone();
     let expiry = tokio::spawn(async move { lessor.propose_expiry(&expire_leases()).await });
-    // Polled once, so that both are in the queue while it is full.
+    // Poll both once so that they're enqueued while the queue is full.
     let mut change = pin!(handle.propose(Command::SetClusterVersion(SUPPORTED)));
     let mut revision = pin!(handle.revision());
     let early = (
@@ -63,8 +63,8 @@ async fn full_queue_refuses_callers_but_no_lease_expiry_and_no_operator() {
 
     resume.send(()).expect("it waits");
     change.await.expect("is applied");
-    revision.await.expect("is answered");
-    let expiry = timeout(WAIT_TIMEOUT, expiry).await.expect("is taken");
+    revision.await.expect("has a result");
+    let expiry = timeout(WAIT_TIMEOUT, expiry).await.expect("is accepted");
     let expiry = expiry.expect("no panic");
     assert!(
         matches!(expiry, Ok(Outcome::LeasesExpired(_))),
@@ -99,20 +99,20 @@ async fn slow_reads_do_not_hold_up_a_change() {
         .expect("is applied while they read");
     changed.cancel();
     for read in join_all(reads).await {
-        read.expect("no panic").expect("is answered");
+        read.expect("no panic").expect("has a result");
     }
     handle.shutdown().await;
 }
 
 #[tokio::test]
-async fn commands_of_a_batch_have_results_in_order() {
+async fn batch_results_are_in_command_order() {
     let directory = tempfile::tempdir().expect("tempdir");
     let (handle, _) = start_in(directory.path());
     let mut commands = registrations(20);
     if let Command::Register(rejected) = &mut commands[7] {
         rejected.instance.status = trimtab_registry::instance::DeclaredStatus::Draining;
     }
-    let outcomes = handle.propose_many(&commands).await.expect("taken");
+    let outcomes = handle.propose_many(&commands).await.expect("accepted");
     assert_eq!(outcomes.len(), 20);
     let mut last = 0;
     for (index, outcome) in outcomes.iter().enumerate() {
@@ -141,7 +141,7 @@ async fn idle_replica_accepts_the_largest_batch_of_large_commands() {
             register.instance.metadata = Metadata::new((0..4).map(pair).collect()).expect("small");
         }
     }
-    let outcomes = handle.propose_many(&commands).await.expect("taken");
+    let outcomes = handle.propose_many(&commands).await.expect("accepted");
     assert!(outcomes.iter().all(Result::is_ok));
     handle.shutdown().await;
 }

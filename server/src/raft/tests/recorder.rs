@@ -1,4 +1,4 @@
-//! A listener that records its calls, and a function that waits for a status.
+//! Test helpers for recording listener callbacks and waiting for a status.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
@@ -14,10 +14,10 @@ use super::super::handle::Handle;
 use super::super::status::ConsensusStatus;
 use crate::raft::apply_listener::ApplyListener;
 
-/// Timeout of the tests. It is longer than any test takes on a busy machine.
+/// A timeout generous enough for a busy machine.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A call of the listener.
+/// A recorded listener callback.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum ListenerCall {
     Restored { instances: usize },
@@ -25,7 +25,7 @@ pub(super) enum ListenerCall {
     Role { is_leader: bool, leader: ReplicaId },
 }
 
-/// Records the calls of the listener.
+/// A listener that records its callbacks.
 #[derive(Clone, Default)]
 pub(super) struct Recorder {
     calls: Arc<Mutex<Vec<ListenerCall>>>,
@@ -36,8 +36,7 @@ impl Recorder {
         self.calls.lock().expect("not poisoned").clone()
     }
 
-    /// Blocks the Raft thread at its next call of the listener, until something is sent on the
-    /// returned channel.
+    /// Blocks the Raft thread in its next listener callback until the returned channel is signaled.
     pub(super) fn block(&self) -> SyncSender<()> {
         let (resume, resumed) = sync_channel(0);
         let (locked, is_locked) = sync_channel(0);
@@ -87,7 +86,7 @@ pub(super) fn instances(handle: &Handle) -> usize {
     instances_in(&handle.registry())
 }
 
-/// Waits until the status is as wanted, and returns it.
+/// Waits for a status that satisfies `condition` and returns it.
 pub(super) async fn wait_for_status(
     handle: &Handle,
     condition: impl FnMut(&ConsensusStatus) -> bool,

@@ -1,4 +1,4 @@
-//! Tests of a single replica: durability, concurrent proposals, and a disk that fails.
+//! Single-replica tests for durability, concurrent proposals and disk failure.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -53,7 +53,7 @@ fn start_with(mut storage: Storage, config: ReplicaConfig) -> (Handle, Recorder)
             disk_id: identity.disk_id,
         };
         let initial_members = [(identity.replica(), initial_member)].into();
-        bootstrap(&mut storage, &initial_members).expect("founds");
+        bootstrap(&mut storage, &initial_members).expect("bootstraps");
     }
     let local_replica = LocalReplica {
         id: ReplicaId(1),
@@ -105,7 +105,7 @@ async fn acknowledged_command_survives_a_restart() {
         panic!("{outcome:?}");
     };
     assert_eq!(revision, lease);
-    // Index 1 is the founding, 2 the new leader's own entry.
+    // Index 1 is the bootstrap snapshot, and index 2 is the new leader's empty entry.
     assert_eq!(revision, Revision(3));
     handle.shutdown().await;
 
@@ -184,7 +184,7 @@ async fn dry_run_returns_the_outcome_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn command_that_is_too_large_is_refused() {
+async fn command_that_is_too_large_is_rejected() {
     let directory = tempfile::tempdir().expect("tempdir");
     let (handle, _) = start_in(directory.path());
     let Command::Register(first) = register("catalog", "i1") else {
@@ -201,7 +201,7 @@ async fn command_that_is_too_large_is_refused() {
 }
 
 #[tokio::test]
-async fn requests_after_shutdown_are_refused_as_stopped() {
+async fn requests_after_shutdown_are_rejected_as_stopped() {
     let directory = tempfile::tempdir().expect("tempdir");
     let (handle, recorder) = start_in(directory.path());
     wait_for_status(&handle, |status| status.caught_up).await;
@@ -254,7 +254,7 @@ async fn replica_with_failed_disk_leaves_consensus_until_the_disk_works() {
         .await
         .expect("is applied");
     disk.fail_after(0);
-    // It was accepted before the disk failed, so its result is unknown.
+    // The proposal is accepted before its write fails, so the outcome is unknown.
     let unknown = handle.propose(register("catalog", "i2")).await;
     assert!(
         matches!(unknown, Err(ProposeError::Unknown { .. })),
@@ -289,7 +289,7 @@ async fn replica_with_failed_disk_leaves_consensus_until_the_disk_works() {
 }
 
 #[tokio::test]
-async fn message_for_another_replica_cluster_or_disk_is_refused() {
+async fn message_for_another_replica_cluster_or_disk_is_rejected() {
     let directory = tempfile::tempdir().expect("tempdir");
     let (handle, _) = start_in(directory.path());
     let request = || RaftRequest {
@@ -326,7 +326,7 @@ async fn message_for_another_replica_cluster_or_disk_is_refused() {
         ),
     ];
     for (wrong, expected) in rejections {
-        let error = handle.step(wrong).expect_err("must be refused").to_string();
+        let error = handle.step(wrong).expect_err("should be rejected").to_string();
         assert!(error.contains(expected), "{error}");
     }
 }

@@ -1,5 +1,4 @@
-//! The addresses of peers by source, most trusted first: the peer itself, the settings, the member
-//! list.
+//! The peer address book.
 
 use std::collections::BTreeMap;
 
@@ -7,39 +6,39 @@ use trimtab_registry::replica::ReplicaId;
 
 use super::{Member, Peer};
 
-/// Addresses by source. The address that a member announces is newer than the configuration of this
-/// replica, and that is newer than the log.
+/// Peer addresses by origin. An address announced by the peer takes precedence over the local
+/// configuration, which takes precedence over the log.
 #[derive(Debug, Default)]
 pub(super) struct AddressBook {
-    /// The other members, each at its most trusted address.
+    /// The other members, each at its highest-precedence address.
     pub(super) members: BTreeMap<ReplicaId, Peer>,
-    /// Senders that are not known as members, so that their messages can be answered.
+    /// Senders that aren't known members, tracked so that this replica can reply to them.
     pub(super) non_members: BTreeMap<ReplicaId, Peer>,
-    /// The addresses that members have announced after they moved.
+    /// Addresses announced by members that have moved.
     pub(super) announced: BTreeMap<ReplicaId, Member>,
-    /// The addresses from the settings of this replica.
+    /// Addresses from the local configuration.
     pub(super) configured: BTreeMap<ReplicaId, String>,
 }
 
-/// Whether a sender gets answers although the member with its id has another data directory.
+/// Whether to reply to a sender that has a member's ID but a different disk ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplyTo {
-    /// Only a sender with the known disk id gets answers.
+    /// Only reply if the disk ID matches.
     KnownDisk,
-    /// The sender gets answers with any disk id, because it may lead after a change of members that
-    /// this replica has not applied.
+    /// Reply regardless of disk ID, because the sender may be the leader under a membership that
+    /// this replica hasn't applied yet.
     AnyDisk,
 }
 
-/// The effect of an announced address.
+/// How an announced address affects the address book.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AddressUpdate {
     Unchanged,
-    /// The member with this id is back, after another replica used its id.
+    /// The real member is back after a non-member used its ID.
     Returned,
-    /// A member has another address.
+    /// A member's address changed.
     Moved,
-    /// The sender is not known as a member.
+    /// The sender isn't a known member.
     NonMember,
 }
 
@@ -62,8 +61,8 @@ impl AddressBook {
                     AddressUpdate::Unchanged
                 }
             }
-            // A sender with another disk id is not the member, and must not change the member's
-            // address. At most it is answered as a non-member.
+            // A sender with a different disk ID isn't the member and must not overwrite its
+            // address. It can only be tracked as a non-member.
             Some(_) if reply_to == ReplyTo::AnyDisk && is_new => AddressUpdate::NonMember,
             None if is_new => AddressUpdate::NonMember,
             Some(_) | None => AddressUpdate::Unchanged,

@@ -1,4 +1,4 @@
-//! Why a request to a peer failed, and whether it may have taken effect.
+//! Peer RPC errors, classified by whether the request may have taken effect.
 
 use std::error::Error as _;
 use std::future::Future;
@@ -10,9 +10,9 @@ use trimtab_tls::connect::error_text;
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum PeerError {
-    #[error("replica {id} is not another member of this cluster")]
+    #[error("replica {id} is not a known peer in this cluster")]
     Unknown { id: ReplicaId },
-    #[error("the address {address:?} of {} is not host:port: {reason}", replica_name(*.id))]
+    #[error("invalid address {address:?} for {} (expected host:port): {reason}", replica_name(*.id))]
     Address {
         id: ReplicaId,
         address: String,
@@ -20,22 +20,22 @@ pub enum PeerError {
     },
     #[error("peers can only be reached from within a Tokio runtime")]
     NoRuntime,
-    /// It was not possible to connect. The peer never got the request.
-    #[error("{} at {address} cannot be reached: {reason}", replica_name(*.id))]
+    /// The connection attempt failed, so the peer never received the request.
+    #[error("{} at {address} is unreachable: {reason}", replica_name(*.id))]
     NotSent {
         id: ReplicaId,
         address: String,
         reason: String,
     },
-    /// The peer answered with an error.
-    #[error("{} at {address} refused: {}", replica_name(*.id), .status.message())]
+    /// The peer returned an error.
+    #[error("{} at {address} rejected the request: {}", replica_name(*.id), .status.message())]
     Rejected {
         id: ReplicaId,
         address: String,
         status: Box<Status>,
     },
-    /// The answer was lost or late. The peer may have executed the request.
-    #[error("{} at {address} did not answer: {reason}", replica_name(*.id))]
+    /// The response was lost or timed out, so the peer may have processed the request.
+    #[error("{} at {address} did not respond: {reason}", replica_name(*.id))]
     Lost {
         id: ReplicaId,
         address: String,
@@ -43,7 +43,7 @@ pub enum PeerError {
     },
 }
 
-/// The name of a replica in errors. Before a replica has answered, only its address is known.
+/// Describes a replica in an error message. Its ID may be unknown if it hasn't responded yet.
 fn replica_name(id: ReplicaId) -> String {
     match id {
         ReplicaId::NONE => "the replica".to_owned(),
@@ -51,7 +51,7 @@ fn replica_name(id: ReplicaId) -> String {
     }
 }
 
-/// Waits at most `timeout` for the answer to a request.
+/// Awaits an RPC with a timeout and classifies any error.
 pub(super) async fn with_timeout<T>(
     timeout: Duration,
     id: ReplicaId,
@@ -64,12 +64,12 @@ pub(super) async fn with_timeout<T>(
         Err(_) => Err(PeerError::Lost {
             id,
             address: address.to_owned(),
-            reason: format!("no answer within {} ms", timeout.as_millis()),
+            reason: format!("timed out after {} ms", timeout.as_millis()),
         }),
     }
 }
 
-/// Makes a call. Makes it again if the peer was closing the connection.
+/// Makes an RPC, retrying once if the peer was closing the connection.
 pub(super) async fn retry_if_closing<T, F>(call: impl Fn() -> F) -> Result<Response<T>, Status>
 where
     F: Future<Output = Result<Response<T>, Status>>,
@@ -82,11 +82,10 @@ where
     }
 }
 
-/// The error for a failed call: whether the peer got the request.
+/// Classifies a failed RPC by whether the peer received the request.
 pub(super) fn classify(id: ReplicaId, address: &str, status: Status) -> PeerError {
     let address = address.to_owned();
-    // A status from the peer has no source. A status that was made here has the cause as its
-    // source.
+    // Only locally generated statuses have a source, so one without a source came from the peer.
     let Some(source) = status.source() else {
         return PeerError::Rejected {
             id,

@@ -1,7 +1,7 @@
-//! Sends heartbeats to the other members, and keeps the table of their last answers.
+//! Sends heartbeats to the other members and maintains a table of their latest responses.
 //!
-//! Each part that needs the state of the other replicas reads this table. These heartbeats are not
-//! those of Raft, which only the leader sends.
+//! Components that need peer state read it from this table. These heartbeats are separate from
+//! Raft's, which only the leader sends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,24 +23,24 @@ use crate::tasks::ticks;
 
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A member whose last answer is this many heartbeat intervals old does not count as answering.
+/// Number of heartbeat intervals without a response before a member is considered unresponsive.
 const OVERDUE_AFTER_INTERVALS: u32 = 3;
 
-/// The other members, by their ids. A member is missing until its first heartbeat has ended.
+/// Peer state by replica ID. A member only appears once its first heartbeat has succeeded or
+/// failed.
 pub type PeerTable = BTreeMap<ReplicaId, PeerState>;
 
-/// What the heartbeats have shown about one member.
+/// A member's state, as learned from heartbeats.
 #[derive(Clone, Debug)]
 pub struct PeerState {
     pub reach: Reachability,
-    /// When the last heartbeat that the member has answered was sent. Before the first answer, this
-    /// is when the member entered the table.
+    /// When the last successful heartbeat was sent. Until there is one, this is when the member was
+    /// added to the table.
     pub last_response_at: Instant,
-    /// The member's last answer, with the counts filled in if the answer left them out. It is empty
-    /// before the first answer.
+    /// The member's latest response, with any omitted counts carried over from the previous one.
+    /// Empty until the first response.
     pub last: Arc<HeartbeatResponse>,
-    /// The error with which the member has stopped. It is cleared when a new run of the member
-    /// answers.
+    /// The fatal error that the member reported, cleared once it responds after a restart.
     pub failure: Option<Failure>,
 }
 
@@ -48,9 +48,9 @@ pub struct PeerState {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Reachability {
     Responsive,
-    /// The member's machine refuses connections, so the member's process has ended.
+    /// The member's host is refusing connections, so its process has exited.
     Exited,
-    /// The member did not answer. It may hang, or be cut off.
+    /// The member didn't respond, and may be hung or partitioned.
     Unresponsive,
 }
 
@@ -64,7 +64,7 @@ impl PeerState {
         }
     }
 
-    /// Whether the member has answered its last heartbeat, and the next one is not overdue.
+    /// Returns whether the last heartbeat succeeded and the next response isn't overdue.
     pub fn is_responsive(&self) -> bool {
         self.reach == Reachability::Responsive
             && self.last_response_at.elapsed() < OVERDUE_AFTER_INTERVALS * HEARTBEAT_INTERVAL
@@ -74,8 +74,8 @@ impl PeerState {
         self.failure.take_if(|failure| failure.run != response.run);
 
         let last = Arc::make_mut(&mut self.last);
-        // The request names the version that this replica has. If that is still current, the counts
-        // of the last answer stay valid.
+        // The peer omits the counts if this replica already has the current version, so reuse the
+        // previous ones.
         if (response.run, response.version) == (last.run, last.version) {
             response.counts = std::mem::take(&mut last.counts);
         }
@@ -86,21 +86,22 @@ impl PeerState {
 }
 
 impl Peers {
-    /// The table of peers, and its changes.
+    /// Subscribes to the peer table.
     pub fn table(&self) -> watch::Receiver<PeerTable> {
         self.inner.table.subscribe()
     }
 
-    /// Sends the next heartbeats now.
+    /// Triggers a round of heartbeats immediately.
     pub fn refresh_table(&self) {
         self.inner.refresh.notify_one();
     }
 
-    /// Fills the table until it is cancelled. A member that hangs delays no other one.
+    /// Sends heartbeats until canceled. Members are polled independently, so a hung one doesn't
+    /// delay the rest.
     pub async fn send_heartbeats(self) {
         let mut ticks = ticks(HEARTBEAT_INTERVAL);
         let mut in_flight = FuturesUnordered::new();
-        // The ids of the members that have a heartbeat in `in_flight`.
+        // Members that already have a heartbeat in flight.
         let mut busy = BTreeSet::new();
 
         loop {
@@ -128,7 +129,7 @@ impl Peers {
         }
     }
 
-    /// Tells the other members why this replica stops.
+    /// Tells the other members why this replica is stopping.
     pub async fn report_failure(&self, failure: Failure) {
         let members = self.read().members.clone();
         join_all(
@@ -139,12 +140,12 @@ impl Peers {
         .await;
     }
 
-    /// Records what [`Peers::report_failure`] of another member has sent.
+    /// Records a failure that another member sent with [`Peers::report_failure`].
     pub fn record_failure(&self, id: ReplicaId, failure: Failure) {
         self.update(id, Instant::now(), |state| state.failure = Some(failure));
     }
 
-    /// Sends one heartbeat, and records its result. Returns the id of the member.
+    /// Sends one heartbeat, records the result and returns the member's ID.
     async fn exchange(&self, peer: Peer) -> ReplicaId {
         let sent_at = Instant::now();
         let exchange = async {

@@ -1,4 +1,4 @@
-//! Asks a replica for its id before the members are known.
+//! The `Identify` client, which works before the membership is known.
 
 use std::time::Duration;
 
@@ -11,12 +11,17 @@ use super::error::{PeerError, with_timeout};
 use super::{client, endpoint};
 use crate::auth::tls_settings::Dialer;
 
-/// How long a replica may take to answer. More than the time to connect.
+/// Request timeout, which must exceed the connect timeout.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Asks the replica at an address for its identity. `local_id` and `local_disk_id` identify the asking
-/// replica. `id` is the expected id, for messages; 0 if it is unknown. Must be called within a
-/// Tokio runtime.
+/// Asks the replica at `address` for its identity.
+///
+/// `id` is the expected replica, used for TLS verification and error messages, or `ReplicaId::NONE`
+/// if unknown. `local_id` and `local_disk_id` identify the requester.
+///
+/// # Panics
+///
+/// Panics if polled outside a Tokio runtime.
 pub async fn identify_at(
     dialer: &Dialer,
     address: &str,

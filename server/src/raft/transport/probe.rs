@@ -1,4 +1,4 @@
-//! Tests by a TCP connection whether a peer's process has ended.
+//! Probes a peer's TCP port to determine whether its process has exited.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -6,9 +6,10 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-/// Pauses before each attempt. A killed process closes its connections and its
-/// listening socket one after the other, so the first attempts may still succeed. If the last one
-/// succeeds, the process counts as alive.
+/// Delay before each attempt.
+///
+/// A dying process may close its connections before its listening socket, so early attempts can
+/// still succeed. If the last one does, the process is considered alive.
 const BACKOFF: [Duration; 5] = [
     Duration::ZERO,
     Duration::from_millis(2),
@@ -17,11 +18,12 @@ const BACKOFF: [Duration; 5] = [
     Duration::from_millis(50),
 ];
 
-/// The kernel of a running machine answers far sooner, however busy its processes are.
+/// Per-attempt timeout. A live host's kernel responds much faster than this, no matter how busy its
+/// processes are.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Whether the machine at `address` refuses connections, so that no process listens there. A
-/// machine that does not answer proves nothing.
+/// Returns whether connections to `address` are refused, meaning that nothing is listening. A
+/// timeout is inconclusive and returns `false`.
 pub(super) async fn has_process_exited(address: &str) -> bool {
     for delay in BACKOFF {
         sleep(delay).await;
@@ -42,7 +44,7 @@ mod tests {
     use crate::raft::testing::random_loopback;
 
     #[tokio::test]
-    async fn process_has_ended_only_if_its_port_refuses_connections() {
+    async fn process_has_exited_only_if_its_port_refuses_connections() {
         let listener = TcpListener::bind(random_loopback()).await.expect("binds");
         let address = listener.local_addr().expect("is bound").to_string();
         assert!(!has_process_exited(&address).await);

@@ -1,4 +1,4 @@
-//! Asks other members for what only they know: their callers, load, alarms and status.
+//! Queries other members for their local state: callers, load, alarms and status.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,26 +14,26 @@ use trimtab_registry::replica::ReplicaId;
 use super::Peers;
 use super::error::{self, PeerError};
 
-/// Time that a member has to answer.
+/// Default query timeout.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time that a member has to answer if the request of an operator is useful without the answer.
+/// Timeout for queries whose results are optional for an operator's request.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time that a member has to answer if it did not answer its last request. It is short, so that a
-/// member that is down does not delay each command.
+/// Timeout for a member whose last request failed, so that a replica that's down doesn't slow every
+/// command.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Maximum size of an answer, in bytes. It can list all callers of a replica.
+/// Maximum response size, large enough to list all of a replica's callers.
 pub(super) const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// A request of the RPC `Query`, with the type of its answer.
+/// A request type for the `Query` RPC, paired with its response type.
 pub trait Query: Clone {
     type Response;
 
     fn wrap(self) -> QueryKind;
 
-    /// `None` if `result` belongs to another kind of query.
+    /// Extracts the response, or returns `None` if `result` is for a different kind of query.
     fn unwrap_response(result: Answer) -> Option<Self::Response>;
 }
 
@@ -66,7 +66,7 @@ queries! {
 }
 
 impl Peers {
-    /// Asks one member, which must answer `within` this time. The query may be sent twice.
+    /// Queries one member, waiting up to `request_timeout`. The query may be retried once.
     pub async fn query<Q: Query>(
         &self,
         id: ReplicaId,
@@ -87,7 +87,7 @@ impl Peers {
                 result
                     .and_then(Q::unwrap_response)
                     .map(tonic::Response::new)
-                    .ok_or_else(|| Status::internal("the answer does not belong to the query"))
+                    .ok_or_else(|| Status::internal("the response type does not match the query"))
             }
         });
 
@@ -97,7 +97,8 @@ impl Peers {
         result
     }
 
-    /// Asks all other members. An answer is `None` if it did not arrive `within` this time.
+    /// Queries all other members concurrently. A response is `None` if the query failed or timed
+    /// out.
     pub async fn query_all<Q: Query>(
         &self,
         request_timeout: Duration,

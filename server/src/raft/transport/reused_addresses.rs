@@ -1,8 +1,8 @@
-//! Replaces connections that reach another replica than the intended one.
+//! Detects and replaces connections that reach the wrong replica.
 //!
-//! A restarted Pod can get the former IP address of another replica, while DNS still has the old
-//! records. TLS does not detect that if the replicas share an identity. A connection resolves its
-//! host name only once, so it would stay with the wrong replica.
+//! A restarted Pod can be assigned another replica's old IP address while DNS records are still
+//! stale, and TLS won't catch this if the replicas share an identity. Hostnames are only resolved
+//! when connecting, so the connection would otherwise stay misdirected indefinitely.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -13,7 +13,8 @@ use super::identify::identify;
 use super::{Peer, Peers};
 
 impl Peers {
-    /// Checks both connections to a member that has a host name.
+    /// Reconnects if either connection to `peer` reaches a different replica. Only applies to peers
+    /// addressed by hostname.
     pub(super) async fn reconnect_if_misdirected(&self, peer: &Peer) {
         if peer.contact.address.parse::<SocketAddr>().is_ok() {
             return;
@@ -38,7 +39,7 @@ impl Peers {
             peer = id.0,
             address,
             found,
-            "another replica answers; connecting again"
+            "connected to the wrong replica; reconnecting"
         );
 
         let mut address_book = self.write();

@@ -1,11 +1,11 @@
-//! The Tokio runtime of the Raft messages. There they do not wait behind the requests of clients.
+//! A dedicated Tokio runtime that keeps Raft messages from queueing behind client requests.
 
 use std::{io, thread};
 
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// One thread with its own I/O driver. It ends when this is dropped.
+/// A single-threaded runtime with its own I/O driver, which shuts down when dropped.
 #[derive(Debug)]
 pub struct RaftRuntime {
     handle: Handle,
@@ -13,14 +13,17 @@ pub struct RaftRuntime {
 }
 
 impl RaftRuntime {
+    /// Starts the runtime on a new thread.
+    ///
     /// # Errors
-    /// The system has no thread or no file descriptor left.
+    ///
+    /// Returns an error if the OS is out of threads or file descriptors.
     pub fn start() -> io::Result<RaftRuntime> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (end, ended) = oneshot::channel();
-        // The thread owns the runtime and drops it, because Tokio panics if a runtime is dropped
-        // within another one.
+        // Move the runtime into the thread, because Tokio panics if a runtime is dropped from
+        // within another.
         thread::Builder::new()
             .name("trimtab-raft-io".to_owned())
             .spawn(move || {

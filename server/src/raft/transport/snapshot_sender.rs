@@ -16,8 +16,8 @@ use super::{LocalReplica, Peer, client, endpoint_without_pings};
 
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The time limit for the peer to take the next chunk, or to install the snapshot after the last
-/// one. The whole transfer has no limit: on a slow link it would begin again for ever.
+/// Timeout for the peer to accept the next chunk, or to install the snapshot after the last one.
+/// There's no overall timeout, since a transfer over a slow link would restart forever.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn send(
@@ -43,8 +43,7 @@ pub(super) async fn send(
         InstallSnapshotRequest { part: Some(part) }
     });
 
-    // The transfer has its own connection, because pings and other requests would wait behind the
-    // chunks.
+    // Use a dedicated connection so that pings and other requests don't queue behind the chunks.
     let id = peer.id;
     let address = &peer.contact.address;
     let endpoint = endpoint_without_pings(id, address)?;
@@ -64,7 +63,7 @@ pub(super) async fn send(
     Err(PeerError::Lost {
         id,
         address: address.clone(),
-        reason: format!("the snapshot made no progress for {PROGRESS_TIMEOUT:?}"),
+        reason: format!("the snapshot transfer made no progress for {PROGRESS_TIMEOUT:?}"),
     })
 }
 

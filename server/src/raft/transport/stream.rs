@@ -1,4 +1,4 @@
-//! The stream of Raft messages to one peer: bounded, in order, reconnecting.
+//! Per-peer Raft message streams, which are bounded and ordered, and reconnect automatically.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -21,53 +21,55 @@ use super::error::{PeerError, classify};
 use super::{LocalReplica, Member, Peer, Peers, Report, snapshot_sender};
 use crate::raft::transport::probe::has_process_exited;
 
-/// Maximum number of Raft messages that wait for one peer: several times what Raft keeps in flight.
-/// A peer that is further behind needs newer messages.
+/// Maximum number of messages queued per peer, several times Raft's in-flight limit. A longer queue
+/// would only hold stale messages.
 const STREAM_MESSAGES_MAX: usize = 1_024;
 
-/// Messages are collected up to this size for one request. The last one may exceed it.
+/// Target batch size. The last message in a batch may take it over this limit.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
 
 const BATCH_MESSAGES_MAX: usize = 256;
 
-/// Requests that wait for the connection. Few, so that a stalled connection fills the stream soon.
+/// Number of batches buffered for the connection. Kept small so that a stall causes backpressure
+/// quickly.
 const QUEUED_REQUESTS_MAX: usize = 2;
 
-/// Pauses between attempts to connect. The first is short, because a restarted replica is back
-/// soon. Each pause lasts a random time, between half and all of this, so that peers do not connect
-/// at the same time.
+/// Reconnect backoff bounds. The minimum is short because replicas restart quickly. Each delay is
+/// jittered to 50-100% of its value so that peers don't reconnect in lockstep.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// A stream that lived this long had a working connection. It is longer than it takes to detect a
-/// silent peer. Otherwise each attempt to reach a silent peer would be logged as a new outage.
+/// How long a stream must stay open to be considered healthy. This must exceed the time it takes to
+/// detect an unresponsive peer, or every attempt would be logged as a new outage.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(6);
 
-/// How long a closing stream waits until the peer has taken the last messages.
+/// How long a closing stream waits for its remaining messages to be delivered.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Pause before the end of a snapshot is reported again.
+/// Delay before retrying a snapshot completion report.
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Up to this number of tasks are woken directly. That is as fast as from within the runtime.
+/// Maximum number of tasks to wake directly. At this count, going through the runtime is no faster.
 const INLINE_WAKEUPS_MAX: usize = 1;
 
-/// Receives reports of lost messages and ended snapshots. Returns whether it accepted the report.
+/// A callback for delivery reports, which returns whether the report was accepted.
 pub(super) type ReportFn = Arc<dyn Fn(Report) -> bool + Send + Sync>;
 
-/// The streams to all peers. When it is dropped, each stream sends its remaining messages and ends.
+/// The outbound streams to all peers. When dropped, each stream flushes its remaining messages and
+/// closes.
 pub struct PeerStreams {
     peers: Peers,
     reports: ReportFn,
     streams: HashMap<ReplicaId, PeerStream>,
-    /// The value of `Peers::changes` when `streams` were updated last.
+    /// The value of `Peers::changes` when `streams` was last updated.
     changes: u64,
 }
 
 struct PeerStream {
     peer: Peer,
     messages: mpsc::Sender<Message>,
-    /// One snapshot at a time. A second one would only wait for the first.
+    /// Limits transfers to one snapshot at a time, since a second would only queue behind the
+    /// first.
     snapshot_in_flight: Arc<AtomicBool>,
 }
 
@@ -81,14 +83,16 @@ impl PeerStreams {
         }
     }
 
-    /// Replaces the members, and closes the streams to removed ones.
+    /// Replaces the member list and closes streams to removed members.
     pub fn set_members(&mut self, members: impl Iterator<Item = (ReplicaId, Member)>) {
         self.peers.set_members(members);
         self.close_outdated();
     }
 
-    /// Sends a message to its receiver. If the stream is full, the message is dropped and reported.
-    /// Snapshots use another connection, and their end is reported.
+    /// Queues a message for its recipient.
+    ///
+    /// If the queue is full, the message is dropped and the peer is reported as unreachable.
+    /// Snapshots are sent on a separate connection and reported when they finish.
     pub fn send(&mut self, message: Message) {
         if self.changes != self.peers.changes() {
             self.close_outdated();
@@ -99,7 +103,7 @@ impl PeerStreams {
             Entry::Occupied(stream) => stream.into_mut(),
             Entry::Vacant(vacant) => {
                 let Some(peer) = self.peers.recipient(id) else {
-                    tracing::debug!(peer = id.0, "message for an unknown replica dropped");
+                    tracing::debug!(peer = id.0, "dropped a message for an unknown replica");
                     return;
                 };
                 vacant.insert(open(&self.peers, peer, &self.reports))
@@ -111,7 +115,8 @@ impl PeerStreams {
             return;
         }
         if stream.messages.try_send(message).is_err() {
-            // If the task of the stream has panicked, the next message starts a new one.
+            // A closed channel means that the stream's task panicked. Remove it so that the next
+            // message starts a new one.
             if stream.messages.is_closed() {
                 self.streams.remove(&id);
             }
@@ -119,9 +124,10 @@ impl PeerStreams {
         }
     }
 
-    /// Wakes `tasks` tasks. From a thread outside the runtime, each wake costs a system call or
-    /// waits for a shared lock. Within the runtime only the first one does, and the tasks'
-    /// responses are written together.
+    /// Runs `wake`, which wakes the given number of tasks, on the runtime if there are several.
+    ///
+    /// From outside the runtime, every wakeup costs a system call or contends on a shared lock.
+    /// Inside it, only the first does, and the tasks' responses are written together.
     pub(crate) fn wake_on_runtime(&self, tasks: usize, wake: impl FnOnce() + Send + 'static) {
         if tasks > INLINE_WAKEUPS_MAX {
             self.peers.inner.runtime.spawn(async move { wake() });
@@ -130,7 +136,7 @@ impl PeerStreams {
         }
     }
 
-    /// Closes streams to replicas that were removed or moved, or that have new connections.
+    /// Closes streams to replicas that were removed, moved or reconnected.
     fn close_outdated(&mut self) {
         self.changes = self.peers.changes();
         let peers = &self.peers;
@@ -167,19 +173,19 @@ fn send_snapshot(peers: &Peers, stream: &PeerStream, reports: &ReportFn, message
     let in_flight = Arc::clone(&stream.snapshot_in_flight);
 
     peers.inner.runtime.spawn(async move {
-        // A second snapshot is reported as failed while the first one is being sent.
+        // Report a failure if another snapshot is already in flight.
         let arrived = if in_flight.swap(true, Ordering::AcqRel) {
             false
         } else {
             let sent = snapshot_sender::send(&local, &peer, message).await;
             in_flight.store(false, Ordering::Release);
             if let Err(error) = &sent {
-                tracing::warn!(peer = peer.id.0, %error, "snapshot not delivered");
+                tracing::warn!(peer = peer.id.0, %error, "failed to send a snapshot");
             }
             sent.is_ok()
         };
 
-        // Raft sends nothing to this peer until it gets this report.
+        // Keep retrying, because Raft pauses replication to this peer until it gets the report.
         let ended = Report::SnapshotFinished {
             peer: peer.id,
             arrived,
@@ -190,8 +196,8 @@ fn send_snapshot(peers: &Peers, stream: &PeerStream, reports: &ReportFn, message
     });
 }
 
-/// Keeps a stream open until it is closed. After each break it reports the loss, pauses, and drops
-/// outdated messages.
+/// Maintains a stream until its queue is closed. After each failure, this reports the loss, backs
+/// off and discards stale messages.
 async fn keep_open(
     local: LocalReplica,
     peer: Peer,
@@ -201,7 +207,7 @@ async fn keep_open(
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     let mut is_outage_logged = false;
 
-    // The connection is opened only when there is a message.
+    // Only connect when there's a message to send.
     while let Some(first) = queue.recv().await {
         let opened = Instant::now();
         tracing::debug!("opening Raft stream");
@@ -214,20 +220,20 @@ async fn keep_open(
             return;
         }
 
-        // The last messages may be lost with the stream. The report makes Raft check what the peer
-        // has before it sends more entries.
+        // In-flight messages may have been lost. The report makes Raft probe the peer before
+        // sending more entries.
         reports(Report::Unreachable(peer.id));
         let error = match ended {
             Err(error) => error,
-            // The peer has asked for a new connection, which is no outage.
+            // The peer requested a reconnect, which isn't an outage.
             Ok(_) => {
                 tokio::time::sleep(BACKOFF_MIN).await;
                 continue;
             }
         };
 
-        // The peer's process is probed only after a connection was lost. If no connection was made,
-        // there was no process that could have just ended.
+        // Only probe after losing an established connection, since a failed connect doesn't suggest
+        // that a process just exited.
         if matches!(error, PeerError::Lost { .. }) {
             tokio::spawn(report_if_exited(peer.clone(), Arc::clone(&reports)));
         }
@@ -236,33 +242,32 @@ async fn keep_open(
             backoff.reset();
             is_outage_logged = false;
         }
-        // The loss is logged once per outage, not once per attempt.
+        // Log once per outage rather than once per attempt.
         if !is_outage_logged {
-            tracing::warn!(peer = peer.id.0, error = %error, "connection to a replica lost");
+            tracing::warn!(peer = peer.id.0, error = %error, "lost connection to a replica");
             is_outage_logged = true;
         }
 
         let delay = backoff.next(&mut rand::rng());
         tokio::time::sleep(delay).await;
 
-        // The messages that were queued during the pause are outdated. Raft sends again what still
-        // matters.
+        // Discard stale messages queued during the backoff. Raft retransmits as needed.
         while queue.try_recv().is_ok() {}
     }
 }
 
-/// After a broken connection: reports whether the peer's process has ended.
+/// Probes a peer after a lost connection and reports if its process has exited.
 async fn report_if_exited(peer: Peer, reports: ReportFn) {
     if has_process_exited(&peer.contact.address).await {
         reports(Report::ProcessExited(peer.id));
     }
 }
 
-/// How a stream ended without an error.
+/// The reason a stream ended cleanly.
 enum StreamEnd {
-    /// This replica has closed the stream.
+    /// This replica closed the stream.
     Closed,
-    /// The peer wants a new connection, with the newest certificate.
+    /// The peer requested a reconnect to pick up a renewed certificate.
     Renew,
 }
 
@@ -309,8 +314,8 @@ async fn stream(
             biased;
             result = &mut call => return ended(result),
             sent = requests.send(request) => {
-                // The call owns the receiver of the requests. So a failed send means that the call
-                // has ended, and its result has the reason.
+                // The RPC owns the receiver, so a failed send means that the RPC has finished.
+                // Await it to find out why.
                 if sent.is_err() {
                     return ended((&mut call).await);
                 }
@@ -319,13 +324,13 @@ async fn stream(
     }
 
     drop(requests);
-    // Give the peer a moment to take the last messages. The result is ignored, because Raft
-    // tolerates their loss.
+    // Give the remaining messages a moment to be delivered. Errors are ignored because Raft
+    // tolerates message loss.
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, call).await;
     Ok(StreamEnd::Closed)
 }
 
-/// Encodes `first` and the messages behind it, up to the limits of one request.
+/// Encodes `first` and any queued messages, up to the batch limits.
 fn collect_batch(first: Message, queue: &mut mpsc::Receiver<Message>) -> Vec<Bytes> {
     let mut size = 0;
     let mut messages = Vec::new();

@@ -1,4 +1,4 @@
-//! Addresses of replicas, and errors of failed calls.
+//! Tests for peer address resolution and RPC error classification.
 
 use tokio::net::TcpListener;
 use trimtab_proto::internal::v1::ReplicaStatusRequest;
@@ -46,8 +46,8 @@ async fn refused_connection_is_reported_as_not_sent() {
 }
 
 #[tokio::test]
-async fn missing_answer_is_reported_as_lost() {
-    // This peer accepts connections and never answers.
+async fn missing_response_is_reported_as_lost() {
+    // This peer accepts connections but never responds.
     let listener = TcpListener::bind(random_loopback()).await.expect("binds");
     let address = listener.local_addr().expect("is bound").to_string();
     let peers = peers(&address);
@@ -67,7 +67,7 @@ async fn unknown_replicas_and_invalid_addresses_are_named_in_errors() {
     let error = peers
         .query(ReplicaId(3), query::SHORT_TIMEOUT, &ReplicaStatusRequest {})
         .await
-        .expect_err("is no member");
+        .expect_err("not a member");
     assert!(error.to_string().contains("replica 3"), "{error}");
     let flags = BTreeMap::from([(ReplicaId(2), "no address".to_owned())]);
     let error = Peers::new(local_replica(), flags, Runtime::current()).expect_err("has a space");
@@ -75,13 +75,13 @@ async fn unknown_replicas_and_invalid_addresses_are_named_in_errors() {
 }
 
 #[tokio::test]
-async fn announced_address_overrides_configuration_and_that_overrides_the_log() {
+async fn address_precedence_is_announced_then_configured_then_logged() {
     let flags = BTreeMap::from([(ReplicaId(2), "127.0.0.1:22".to_owned())]);
     let peers = Peers::new(local_replica(), flags, Runtime::current()).expect("addresses");
     let logged = || [(ReplicaId(2), contact("127.0.0.1:2", 12))].into_iter();
     peers.set_members(logged());
     assert_eq!(peers.address(ReplicaId(2)).as_deref(), Some("127.0.0.1:22"));
-    // The address of another data directory is not the member's.
+    // An address announced with a different disk ID is ignored.
     peers.learn_address(
         ReplicaId(2),
         contact("127.0.0.1:99", 99),
@@ -105,7 +105,7 @@ async fn announced_address_overrides_configuration_and_that_overrides_the_log() 
 }
 
 #[tokio::test]
-async fn sender_that_is_no_member_gets_answers_and_is_not_listed() {
+async fn non_member_sender_gets_replies_but_is_not_listed() {
     let peers = peers("127.0.0.1:2");
     peers.learn_address(ReplicaId(4), contact("127.0.0.1:4", 14), ReplyTo::KnownDisk);
     assert_eq!(peers.ids(), [ReplicaId(2)]);
@@ -125,10 +125,11 @@ async fn sender_that_is_no_member_gets_answers_and_is_not_listed() {
 }
 
 #[tokio::test]
-async fn leader_with_another_disk_than_the_known_member_gets_answers() {
+async fn leader_with_an_unknown_disk_gets_replies() {
     let peers = peers("127.0.0.1:2");
     let recipient = |peers: &Peers| peers.recipient(ReplicaId(2)).map(|peer| peer.contact);
-    // Replica 2 leads with a new disk, and this replica has not applied that change of members yet.
+    // Replica 2 is the leader with a new disk, but this replica hasn't applied that membership
+    // change yet.
     let new_contact = contact("127.0.0.1:99", 99);
     peers.learn_address(ReplicaId(2), new_contact.clone(), ReplyTo::AnyDisk);
     assert_eq!(recipient(&peers), Some(new_contact.clone()));
@@ -137,7 +138,7 @@ async fn leader_with_another_disk_than_the_known_member_gets_answers() {
     let member = contact("127.0.0.1:2", 12);
     peers.learn_address(ReplicaId(2), member.clone(), ReplyTo::KnownDisk);
     assert_eq!(recipient(&peers), Some(member));
-    // The log has the new member, too.
+    // The membership change is eventually applied.
     peers.learn_address(ReplicaId(2), new_contact.clone(), ReplyTo::AnyDisk);
     peers.set_members([(ReplicaId(2), new_contact.clone())].into_iter());
     assert_eq!(recipient(&peers), Some(new_contact));

@@ -1,4 +1,4 @@
-//! Records of services in DNS responses.
+//! Tests for address and SRV record selection.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ fn recipient(host: u8, bytes_available: usize) -> Recipient {
     }
 }
 
-/// The weights of the SRV records for a client, by port.
+/// Returns the SRV weights that `recipient` receives, keyed by port.
 fn weights(catalog: &Catalog, recipient: Recipient) -> BTreeMap<u16, u64> {
     let selection = ServiceRecords::from_view(&catalog.view()).targets(None, recipient);
     let targets = selection.targets.into_iter();
@@ -46,7 +46,7 @@ fn srv_weights_are_share_times_capacity() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn each_srv_response_has_the_shares_of_the_groups(
+    fn srv_weights_preserve_group_shares(
         (v1, v2) in (1..150_u16, 1..150_u16),
         share in 1..10_000_u32,
         bytes_available in 100..8_000_usize,
@@ -56,7 +56,7 @@ proptest! {
         catalog.set_weights(&[("v1", 10_000 - share), ("v2", share)]);
         let weights = weights(&catalog, recipient(host, bytes_available));
         prop_assert!(weights.len() <= (bytes_available / 40).min(srv::TARGETS_MAX));
-        // As they are, and as HAProxy rounds them.
+        // Check both the raw weights and the weights as HAProxy rounds them.
         for (step, tolerance) in [(1, 0.5), (256, 40.0)] {
             let sum = |first: u16| -> u64 {
                 weights.range(first..).map(|(_, weight)| weight.div_ceil(step)).sum()
@@ -84,7 +84,7 @@ fn clients_get_different_instances_and_keep_them_when_one_leaves() {
 }
 
 #[test]
-fn groups_with_the_smallest_shares_are_left_out_if_not_all_fit() {
+fn truncation_drops_lowest_weighted_groups() {
     let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
     catalog.set_weights(&[("v1", 4_000), ("v2", 100), ("v3", 5_900)]);
     let weights = weights(&catalog, recipient(1, 80));
@@ -92,7 +92,7 @@ fn groups_with_the_smallest_shares_are_left_out_if_not_all_fit() {
 }
 
 #[test]
-fn addresses_are_drawn_by_the_weights_of_groups() {
+fn address_selection_follows_group_weights() {
     let mut catalog = Catalog::with(&[]);
     for number in 1..=20 {
         let group = if number <= 10 { "v1" } else { "v2" };
@@ -110,21 +110,21 @@ fn addresses_are_drawn_by_the_weights_of_groups() {
         let canary_count = drawn.iter().filter(|ip| is_canary(ip)).count();
         assert!(
             canary_count == 0 || canary_count == drawn.len(),
-            "of one group"
+            "a response should not mix groups"
         );
         canary += u32::from(canary_count > 0);
     }
-    // Three standard deviations are 29.
+    // The expected count is 100. Allow three standard deviations (29) either way.
     assert!((71..=129).contains(&canary), "{canary} of 2000");
     let v2 = group("v2");
     let drawn = records.addresses(Some(&v2), Family::V4, &mut rng);
-    assert_eq!(drawn.len(), ADDRESSES_MAX, "whatever its weight");
+    assert_eq!(drawn.len(), ADDRESSES_MAX, "a group query should ignore weights");
     let none = records.addresses(None, Family::V6, &mut rng);
     assert!(none.is_empty());
 }
 
 #[test]
-fn instances_of_one_host_have_one_address_and_draining_ones_none() {
+fn addresses_are_deduplicated_and_exclude_draining_instances() {
     let mut catalog = Catalog::with(&[("v1", 3)]);
     catalog.register("v1", "other", "[::1]:80", "z1", 100);
     catalog.register("v1", "named", "db.example:80", "z1", 100);

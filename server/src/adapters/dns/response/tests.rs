@@ -1,4 +1,4 @@
-//! Tests of the responses for each kind of name and record type.
+//! Tests the response to each kind of name and record type.
 
 use proptest::prelude::*;
 use rand::SeedableRng;
@@ -7,7 +7,7 @@ use rand::rngs::SmallRng;
 use super::*;
 use crate::callers::views::fallback::testing::Catalog;
 
-/// Queries a registry that has `catalog` with the groups `v1.2` and `v2`.
+/// Queries a zone containing one service, `catalog`, with the groups `v1.2` and `v2`.
 fn query(name: &Name, record_type: RecordType) -> Response {
     let mut catalog = Catalog::with(&[("v1.2", 1), ("v2", 1)]);
     catalog.set_weights(&[("v1.2", 9_000), ("v2", 1_000)]);
@@ -33,7 +33,8 @@ fn query(name: &Name, record_type: RecordType) -> Response {
     )
 }
 
-/// The response code, and the records of the answer or authority section.
+/// Runs a query and formats its response code and answers. Uses the authority section if there are
+/// no answers.
 fn response_to(name: &str, record_type: RecordType) -> String {
     let answer = query(&Name::from_ascii(name).expect("a name"), record_type);
     let records = if answer.answers.is_empty() {
@@ -76,11 +77,11 @@ fn services_and_groups_have_addresses_and_targets() {
 }
 
 #[test]
-fn existing_name_without_such_a_record_is_not_nxdomain() {
+fn missing_record_type_returns_nodata() {
     for (name, record_type) in [
         ("catalog.trimtab.", RecordType::AAAA),
         ("catalog.trimtab.", RecordType::TXT),
-        // `v1.2.catalog` is below it.
+        // An empty non-terminal, because `v1.2.catalog` exists.
         ("2.catalog.trimtab.", RecordType::A),
         ("_tcp.catalog.trimtab.", RecordType::A),
         ("_http._tcp.catalog.trimtab.", RecordType::A),

@@ -1,39 +1,42 @@
-//! The callers of a Eureka list that have not returned a cookie (pure).
+//! Tracks Eureka callers that haven't sent back a cookie.
 //!
-//! Many clients keep no cookies, so the requests of two processes on one host look alike. All such
-//! requests of one host and program therefore count as one caller. Its ack is the oldest list that
-//! it has fetched in the last [`LIST_LIFETIME`], so one process does not confirm for another.
+//! Many clients don't store cookies, which makes processes on the same host indistinguishable. All
+//! cookieless requests with the same host and user agent therefore count as one caller. That
+//! caller's ack is the oldest revision fetched within [`LIST_LIFETIME`], so one process can't
+//! acknowledge a change on behalf of another.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use super::fetch::{Ack, CallerId, Fetch, Scope};
 
-/// With Spring's defaults, a client fetches the next list after 30 seconds, and its balancer keeps
-/// the old one for 35 more.
+/// How long a list can stay in use after it's fetched.
+///
+/// By default, Spring polls every 30 seconds, and its load balancer caches the old list for
+/// another 35.
 pub(super) const LIST_LIFETIME: Duration = Duration::from_secs(70);
 
-/// Without a cookie, a client gets a delta with a wrong hash. If it compares hashes, it fetches the
-/// full list within this time.
+/// Time within which a client fetches the full list after a hash mismatch, provided that it checks
+/// hashes. Cookieless delta requests always get a mismatched hash.
 const FULL_FETCH_WINDOW: Duration = Duration::from_secs(5);
 
-/// A client ignores the hashes if it has not fetched the full list after so many wrong deltas.
+/// Number of mismatched deltas without a full fetch before a client is assumed to ignore hashes.
 const IGNORED_DELTAS_MIN: usize = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Cookieless {
-    /// The hosts, by the name in [`CallerId`].
+    /// Keyed by the name in [`CallerId`].
     hosts: HashMap<String, Host>,
-    /// The number of requests of all hosts.
+    /// Total number of requests stored across all hosts.
     requests: usize,
 }
 
 #[derive(Debug, Default)]
 struct Host {
-    /// A random number. Each replica may serve other processes of the host, so their acks must stay
-    /// apart.
+    /// A random ID that distinguishes this ack from those on other replicas, which may be serving
+    /// different processes on the same host.
     number: u64,
-    /// The requests of the last [`LIST_LIFETIME`], the oldest first.
+    /// Requests received within the last [`LIST_LIFETIME`], oldest first.
     requests: VecDeque<Request>,
     confirmed: u64,
     ignores_hashes: bool,
@@ -41,7 +44,7 @@ struct Host {
 
 #[derive(Clone, Copy, Debug)]
 struct Request {
-    /// The number in the cookie that the response has offered.
+    /// The caller number in the cookie sent with the response.
     number: u64,
     at: Duration,
     fetch: Fetch,
@@ -54,8 +57,8 @@ impl Cookieless {
             ..Host::default()
         });
         if fetch.scope == Scope::All && fetch.sent.is_some() {
-            // This full fetch probably comes from the client that has just got a wrong delta. That
-            // request is removed, because otherwise it would count as a client with an old list.
+            // This full fetch is probably a reaction to a recent mismatched delta. Remove the delta
+            // request so that it isn't counted as a client with a stale list.
             let delta = host
                 .requests
                 .iter()
@@ -77,14 +80,14 @@ impl Cookieless {
         });
         self.requests += 1;
 
-        // Only a host's first request updates its ack at once. An update reads all requests of the
-        // host, so later ones wait for `expire`.
+        // Updating the ack scans all of the host's requests, so only do it eagerly for the first
+        // request. `expire` handles the rest.
         if host.requests.len() == 1 {
             host.update(now);
         }
     }
 
-    /// Removes the request whose cookie has returned. Returns its time and its response.
+    /// Removes the request that was issued `id`'s cookie, and returns it with its arrival time.
     pub(super) fn take(&mut self, now: Duration, id: &CallerId) -> Option<(Duration, Fetch)> {
         let host = self.hosts.get_mut(&id.name)?;
         let index = host
@@ -101,7 +104,7 @@ impl Cookieless {
         Some((request.at, request.fetch))
     }
 
-    /// Forgets the lists that no client can use any more.
+    /// Drops requests older than [`LIST_LIFETIME`] and recomputes each host's ack.
     pub(super) fn expire(&mut self, now: Duration) {
         self.hosts.retain(|_, host| {
             host.requests
@@ -112,7 +115,7 @@ impl Cookieless {
         self.requests = self.hosts.values().map(|host| host.requests.len()).sum();
     }
 
-    /// Whether this replica has sent a list to the host within [`LIST_LIFETIME`].
+    /// Returns whether this replica sent a list to the host within the last [`LIST_LIFETIME`].
     pub(super) fn has_served(&self, name: &str) -> bool {
         self.hosts.get(name).is_some_and(|host| {
             host.requests
@@ -129,7 +132,7 @@ impl Cookieless {
         self.requests
     }
 
-    /// The ack of each host.
+    /// Returns one ack per host.
     pub(super) fn acks(&self) -> impl ExactSizeIterator<Item = Ack<'_>> {
         self.hosts.iter().map(|(name, host)| Ack {
             number: host.number,
@@ -148,8 +151,8 @@ impl Host {
             .iter()
             .filter(|request| !request.awaits_full_fetch(now));
 
-        // A client that has got no list uses one of unknown age, so its request counts as revision
-        // 0 and confirms nothing.
+        // A client that wasn't sent a list is still using one of unknown age, so count its request
+        // as revision 0.
         let revisions = settled
             .clone()
             .map(|request| request.fetch.sent.map_or(0, |sent| sent.revision));

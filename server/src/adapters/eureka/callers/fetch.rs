@@ -1,32 +1,32 @@
-//! What a replica knows about the requests for a Eureka list.
+//! Types that describe Eureka list requests and the acks inferred from them.
 
 use std::net::IpAddr;
 
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct CallerId {
-    /// From the cookie of the request, or else from the one that the response offers.
+    /// The number from the request's cookie, or a newly assigned one if there was no cookie.
     pub number: u64,
-    /// The identity, the host and the program of the client. So another client cannot use the
-    /// number.
+    /// The client's identity, host and user agent. Including these prevents one client from
+    /// impersonating another by reusing its number.
     pub name: String,
 }
 
-/// One request for the list, and its response.
+/// A list request and its outcome.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Fetch {
     pub host: IpAddr,
     pub scope: Scope,
     pub has_cookie: bool,
     pub has_cache: bool,
-    /// The sequence number in the cookie, if it is from this list.
+    /// The sequence number in the request's cookie, if the cookie was issued for this list.
     pub returned: Option<u64>,
-    /// `None`: the response has no list.
+    /// The version sent in the response, or `None` if the response contained no list.
     pub sent: Option<Version>,
     /// Whether the response is an error.
     pub is_rejected: bool,
 }
 
-/// What a client asks for.
+/// How much of the list a client requested.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Scope {
     All,
@@ -36,36 +36,36 @@ pub(crate) enum Scope {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Version {
-    /// Rises when an entry of the list changes.
+    /// Incremented whenever a list entry changes.
     pub sequence: u64,
-    /// The list has all changes up to this revision.
+    /// The registry revision that the list reflects.
     pub revision: u64,
 }
 
-/// What a replica has concluded from the requests of one caller.
+/// An ack inferred from a caller's requests.
 #[derive(Debug)]
 pub(crate) struct Ack<'a> {
     pub number: u64,
     pub name: &'a str,
     pub host: Option<IpAddr>,
-    /// The caller uses no list that is older than this revision.
+    /// The oldest revision that the caller may still be using.
     pub revision: u64,
-    /// Whether it asks only for deltas, although they have a wrong hash.
+    /// Whether the caller keeps requesting deltas despite hash mismatches.
     pub ignores_hashes: bool,
 }
 
 impl Fetch {
-    /// Whether the request shows that the client has a list already.
+    /// Returns whether the request implies that the client already has a list.
     pub(crate) fn has_list(&self) -> bool {
         self.scope == Scope::Delta || self.has_cookie
     }
 
-    /// Whether the client may still have no list after this request.
+    /// Returns whether the client may still be without a list after this request.
     pub(crate) fn may_leave_no_list(&self) -> bool {
         self.is_rejected && !self.has_list()
     }
 
-    /// Whether the response was the delta that should make the client fetch the full list.
+    /// Returns whether the response used a mismatched hash to trigger a full fetch.
     pub(super) fn is_mismatched_delta(&self) -> bool {
         self.scope == Scope::Delta && self.sent.is_none() && !self.is_rejected
     }

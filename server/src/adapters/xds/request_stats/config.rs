@@ -1,11 +1,10 @@
-//! The parts of Envoy's configuration that count and export calls (pure).
+//! Generates the Envoy configuration that collects and exports request statistics.
 //!
-//! Each series has one tag, because that is cheaper than several. It has these fields:
-//! `METHOD#SET|INSTANCE|EXTRA|CODE|FLAGS|GRPC|GROUP|CLUSTER`. It leaves out the values
-//! that it does not need.
+//! One tag is cheaper than several, so each series packs its dimensions into a single tag:
+//! `METHOD#SET|INSTANCE|EXTRA|CODE|FLAGS|GRPC|GROUP|CLUSTER`. Unused fields are left empty.
 //!
-//! Lua and CEL each cost a third of a plain request. So a successful call usually needs neither,
-//! and only adds to one histogram. A route switches the Lua filter on when details are needed.
+//! Lua and CEL each add about a third to the cost of a request. Successful requests normally avoid
+//! both and only update one histogram. Routes enable the Lua filter when more detail is needed.
 
 use serde_json::{Value, json};
 use trimtab_proto::latency::BOUNDS_US;
@@ -16,7 +15,8 @@ use crate::callers::reports::hang_limits::LIMITS_SECONDS;
 /// The name of the Lua filter.
 pub(in crate::adapters::xds) const FILTER: &str = "trimtab.requests";
 
-/// The wait of a cancelled call is rounded down to one of these, in milliseconds.
+/// Buckets for how long a request waited before it was canceled, in milliseconds. Durations are
+/// rounded down.
 const CANCEL_WAITS_MS: [u64; 10] = [
     100, 200, 400, 900, 1_900, 5_000, 9_000, 19_000, 30_000, 120_000,
 ];
@@ -24,44 +24,53 @@ const CANCEL_WAITS_MS: [u64; 10] = [
 const METHOD_AND_SET: &str = "%DYNAMIC_METADATA(trimtab:method)%";
 const INSTANCE: &str = "%CEL(upstream.locality.sub_zone)%";
 
-/// Envoy invents a gRPC status if the response has none. So `GRPC` also has a `=` before it if the
-/// Lua filter has seen a gRPC response, and after it the status that the instance has sent.
+/// Format string for the `CODE|FLAGS|GRPC` fields.
+///
+/// Envoy synthesizes a gRPC status for responses that lack one, so `GRPC` carries two extra hints.
+/// It starts with `=` if the Lua filter saw a gRPC response, and ends with `=` followed by the
+/// first digit of any status that the instance actually sent.
 const STATUS: &str = "%RESPONSE_CODE%|%RESPONSE_FLAGS%|%DYNAMIC_METADATA(trimtab:grpc)%\
                       %GRPC_STATUS_NUMBER%=%RESP(grpc-status):1%%TRAILER(grpc-status):1%";
 
-/// The host name of an endpoint is its group.
+/// Format string for the `GROUP|CLUSTER` fields. Each endpoint's hostname is set to its group name.
 const TARGET: &str = "%UPSTREAM_HOST_NAME%|%UPSTREAM_CLUSTER_RAW%";
 
-/// This is "0" if the instance has the whole request, and otherwise empty. Only calls with "0" can
-/// count as hanging, because the others may be slow uploads.
+/// Expands to `0` once the whole request has been sent upstream, and is empty until then.
+///
+/// Only fully sent requests can count as hanging, since the others may be slow uploads.
 const IS_SENT: &str = "%COMMON_DURATION(US_TX_END:US_TX_END:ms)%";
 
-/// Maximum number of series of one logger. A full logger drops new series. Callers choose the paths
-/// and could fill a logger, so the series by method have a logger of their own.
+/// Maximum number of series per logger, beyond which new series are dropped.
+///
+/// Paths are caller-controlled and could exhaust this limit, so per-method series use a separate
+/// logger.
 const SERIES_MAX: u32 = 50_000;
 
-/// Maximum number of points in one export. A point of a histogram takes a kilobyte, and a replica
-/// accepts exports of up to 4 MiB.
+/// Maximum number of data points per export. A histogram point is about a kilobyte, and replicas
+/// accept exports of up to 4 MiB.
 const POINTS_PER_EXPORT_MAX: u32 = 2_500;
 
-/// An export has no node, so this header of its request names the release that Envoy belongs to.
+/// Header that identifies the release that an Envoy belongs to, since exports carry no node
+/// metadata.
 pub(in crate::adapters::xds) const PART_OF_HEADER: &str = "trimtab-part-of";
 
-/// The value of `PART_OF_HEADER` for a gateway, whose calls belong to many releases.
+/// The `PART_OF_HEADER` value for a gateway, which proxies traffic from many releases.
 pub const GATEWAY: &str = "*";
 
-/// A gateway reports the calling Pod for one in this many successful calls, and for every call that
-/// does not succeed.
+/// Gateways report the source Pod for 1 in this many successful requests. Unsuccessful requests are
+/// always reported.
 pub(super) const ORIGIN_SAMPLE: u64 = 10;
 
-/// An extension of Envoy. `kind` is its type, without `envoy.extensions.`.
+/// Builds an Envoy extension config. `kind` is the type name without the `envoy.extensions.`
+/// prefix.
 pub fn extension(name: &str, kind: &str, mut config: Value) -> Value {
     config["@type"] = json!(format!("type.googleapis.com/envoy.extensions.{kind}"));
     json!({ "name": name, "typed_config": config })
 }
 
-/// The fields of a bootstrap that export the statistics to the replicas in `cluster`. `part_of` is
-/// as in `trimtab.v1.Hello`.
+/// Returns the bootstrap fields that export statistics to the replicas in `cluster`.
+///
+/// `part_of` has the same meaning as in `trimtab.v1.Hello`.
 pub fn bootstrap_fields(cluster: &str, part_of: Option<&str>) -> [(&'static str, Value); 4] {
     let trimtab_stats = json!({ "prefix": "trimtab." });
     let name = extension(
@@ -75,7 +84,8 @@ pub fn bootstrap_fields(cluster: &str, part_of: Option<&str>) -> [(&'static str,
         json!({}),
     );
 
-    // An export that may have arrived is not sent again, because it would count twice.
+    // Only retry connection failures. Resending an export that may have arrived could double-count
+    // it.
     let retry = json!({ "retry_on": "connect-failure", "num_retries": 2 });
     let headers: Vec<Value> = part_of
         .into_iter()
@@ -111,8 +121,9 @@ pub fn bootstrap_fields(cluster: &str, part_of: Option<&str>) -> [(&'static str,
     ]
 }
 
-/// The HTTP filter that finds what the loggers cannot read by themselves. It runs only on routes
-/// that have a configuration for it.
+/// Builds the Lua filter that computes values that the access loggers can't read directly.
+///
+/// The filter is disabled by default and enabled per route.
 pub(in crate::adapters::xds) fn filter(edge: &EdgeConfig) -> Value {
     let methods = if edge.has_no_methods {
         "local function method_of() return 'other' end\nlocal function on_not_found() end\n"
@@ -130,7 +141,7 @@ pub(in crate::adapters::xds) fn filter(edge: &EdgeConfig) -> Value {
     filter
 }
 
-/// The access loggers of a connection manager. The manager must flush them each second.
+/// Builds the access loggers for a connection manager, which must flush them once per second.
 pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     let [ended, open] = ["DownstreamEnd", "DownstreamPeriodic"]
         .map(|kind| json!({ "log_type_filter": { "types": [kind] } }));
@@ -141,7 +152,7 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
             .collect();
         json!({ "or_filter": { "filters": filters } })
     };
-    // An interim response, such as 103 Early Hints, is no answer.
+    // Interim responses, such as 103 Early Hints, don't count as a response.
     let has_response = any_code(&[("GE", 200), ("EQ", 101)]);
     let no_response = any_code(&[("LE", 100), ("EQ", 102), ("EQ", 103), ("EQ", 104)]);
 
@@ -152,7 +163,8 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     };
 
     let latency = latency();
-    // Only a route with the Lua filter has a name.
+    // Only routes that enable the Lua filter are named, so the name tells the reader whether
+    // per-method series exist.
     let by_group = format!("||%ROUTE_NAME%|{STATUS}|{TARGET}");
     let requests = json!({ "histograms": [stat("requests", &by_group, Some(&latency))] });
 
@@ -207,8 +219,8 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     }
 
     for millis in LIMITS_SECONDS.map(|seconds| seconds * 1_000) {
-        // Open calls are flushed once per second, so a window of one second counts each call once.
-        // The window starts 100 ms before the wait, because Envoy's timers can be a little early.
+        // In-flight requests are logged once per second, so a one-second window counts each of them
+        // once. The window opens 100 ms before the threshold because Envoy's timers can fire early.
         let [window_start, window_end] = [("GE", millis - 100), ("LE", millis + 899)]
             .map(|(op, ms)| compare("duration_filter", op, ms));
         loggers.push(logger(
@@ -220,7 +232,7 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     loggers
 }
 
-/// Whether the Lua filter has set this key.
+/// Builds a log filter that matches requests for which the Lua filter set `key`.
 fn has_metadata(key: &str) -> Value {
     let matcher = json!({
         "filter": "trimtab",
@@ -230,13 +242,14 @@ fn has_metadata(key: &str) -> Value {
     json!({ "metadata_filter": { "matcher": matcher, "match_if_key_not_found": false } })
 }
 
-/// The calls whose instance is reported: those with details, and those that may be no success.
+/// Builds a log filter for per-instance statistics. It matches requests that may have failed or
+/// that went through the Lua filter.
 fn per_instance_filter() -> Value {
     let content_type = json!({
         "name": "content-type",
         "string_match": { "prefix": "application/grpc" },
     });
-    // For a call that is not gRPC, Envoy derives a gRPC status from the HTTP status.
+    // Check the content type too, because Envoy derives a gRPC status even for non-gRPC requests.
     let grpc_error = json!({ "and_filter": { "filters": [
         { "header_filter": { "header": content_type } },
         { "grpc_status_filter": { "statuses": ["OK"], "exclude": true } },
@@ -250,8 +263,11 @@ fn per_instance_filter() -> Value {
     ] } })
 }
 
-/// The microseconds from the end of the request to the final response headers. An instance can
-/// answer before that end. If Envoy answers itself, any number serves.
+/// Returns a format string for the time from the end of the request to the final response headers,
+/// in microseconds.
+///
+/// If the instance responds before the request ends, the time is measured from the request's start.
+/// For Envoy's local replies, the value is just a placeholder.
 fn latency() -> String {
     let since =
         |start| json!({ "command": "COMMON_DURATION", "param": format!("{start}:DS_TX_BEG:us") });
@@ -259,8 +275,10 @@ fn latency() -> String {
     format!("%COALESCE({operators})%")
 }
 
-/// The microseconds from the final response headers to the end of the response. A response that has
-/// no end from an instance has broken or was closed, and then any number serves.
+/// Returns a format string for the time from the final response headers to the end of the body, in
+/// microseconds.
+///
+/// If the response is reset or closed early, the value is just a placeholder.
 fn body_time() -> String {
     let body = json!({ "command": "COMMON_DURATION", "param": "DS_TX_BEG:US_RX_END:us" });
     format!("%COALESCE({})%", json!({ "operators": [body, "DURATION"] }))
@@ -279,7 +297,7 @@ fn compare(filter: &str, op: &str, value: u64) -> Value {
     json!({ filter: { "comparison": { "op": op, "value": { "default_value": value } } } })
 }
 
-/// Without a `value`, each call adds 1.
+/// Builds a stat that records `value` for each request, or 1 if `value` is `None`.
 fn stat(name: &str, key: &str, value: Option<&str>) -> Value {
     let stat = json!({ "name": name, "tags": [{ "name": "key", "value_format": key }] });
     match value {

@@ -1,4 +1,4 @@
-//! Converts the exports of all Envoys to calls (pure).
+//! Converts Envoy's OTLP metric exports into load reports.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,31 +19,31 @@ use crate::adapters::xds::report::{Report, Target};
 use crate::callers::reports::hang_limits::HangLimits;
 use crate::callers::views::encoded_view::Published;
 
-/// Envoy's response flags for a call that reached no instance.
+/// Envoy response flags for requests that never reached an instance.
 const UNREACHABLE_FLAGS: &[&str] = &["UF", "UH", "UO", "NC"];
 
-/// Envoy's response flags for a call that the instance ended early.
+/// Envoy response flags for requests that the instance aborted.
 const UPSTREAM_RESET_FLAGS: &[&str] = &["UC", "UR", "UPE"];
 
-/// Envoy's response flags for a call that its caller ended early, or that was idle for too long.
+/// Envoy response flags for requests that the caller aborted or that hit the idle timeout.
 const DOWNSTREAM_RESET_FLAGS: &[&str] = &["DC", "DR", "DPE", "SI"];
 
-/// The number of fields in the tag of a series, which are separated by `|`.
+/// Number of `|`-separated fields in a series tag.
 const TAG_FIELDS: usize = 8;
 
-/// The tag of a series. [`super::config`] describes its format.
+/// A parsed series tag. See [`super::config`] for the format.
 struct Key<'a> {
     method: &'a str,
     set: Option<u8>,
     sub_zone: &'a str,
-    /// A value that depends on the metric, such as the wait of a call or the host of its origin.
+    /// A metric-specific value, such as a request's wait time or source host.
     extra: &'a str,
     status: Status,
     group: &'a str,
     cluster: &'a str,
 }
 
-/// Converts one export to a report. Series that it does not understand are ignored.
+/// Converts an export to a report, ignoring unrecognized series.
 pub(in crate::adapters::xds) fn read(
     now: Duration,
     export: &ExportMetricsServiceRequest,
@@ -57,8 +57,8 @@ pub(in crate::adapters::xds) fn read(
         .flat_map(|scope| &scope.metrics);
     let mut report = Report::default();
 
-    // The histograms of answered calls are read first, because their latencies decide which of the
-    // waiting calls count as hanging.
+    // Process the histograms first, because the latency of completed requests determines which
+    // in-flight requests count as hanging.
     for point in metrics
         .clone()
         .flat_map(|metric| &metric.histogram)
@@ -101,8 +101,10 @@ pub(in crate::adapters::xds) fn read(
     report
 }
 
-/// The status under which a series counts, or `None` if its calls do not count now. A call that
-/// hangs counts while it waits, and not again when it is cancelled.
+/// Returns the status to record for a series, or `None` to skip it.
+///
+/// A hanging request is counted while it's still in flight, so its eventual cancellation is
+/// skipped.
 fn status(
     now: Duration,
     hangs: &mut HangLimits,
@@ -125,7 +127,7 @@ fn status(
     }
 }
 
-/// Adds a point of the histogram, which has all calls that got a response.
+/// Records a data point from the latency histogram, which covers every request that got a response.
 fn count_requests(report: &mut Report, key: &Key<'_>, target: &Target, timed: Load) {
     let status = key.status;
     let requests = timed.latencies.requests();
@@ -138,7 +140,7 @@ fn count_requests(report: &mut Report, key: &Key<'_>, target: &Target, timed: Lo
         report.add_to_group(target, if is_success { load.merge(timed) } else { load });
     }
 
-    // The calls of a route with a name are also in the series by method.
+    // `extra` holds the route name. Named routes get their rows from the per-method series instead.
     if key.extra.is_empty() {
         let sums = Sums {
             requests,
@@ -149,7 +151,7 @@ fn count_requests(report: &mut Report, key: &Key<'_>, target: &Target, timed: Lo
     }
 }
 
-/// Adds the value of one counter or gauge to the part of the report that its metric belongs to.
+/// Adds a counter's value to the report, dispatching on the metric name.
 fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
     let status = key.status;
     let mut sums = Sums::default();
@@ -181,8 +183,10 @@ fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, valu
     report.add_row(target, key.method, key.row(sums));
 }
 
-/// Counts a call of a gateway for the host that has made it. Both loggers see calls of all
-/// statuses, and each status is taken from only one of them.
+/// Attributes a gateway's requests to their source host.
+///
+/// The two origin loggers overlap. To avoid double counting, successes are only taken from the
+/// sampled logger, and all other statuses from the unsampled one.
 fn count_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
     let Ok(host) = key.extra.parse() else {
         return;
@@ -207,8 +211,10 @@ fn count_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Targe
     *sum = sum.merge(requests);
 }
 
-/// The load of calls with one status. `is_ambiguous` marks failures that can also occur with a
-/// healthy instance: some callers always exceed a rate limit, or give up a long poll.
+/// Builds the load for `requests` requests with the same status.
+///
+/// `is_ambiguous` marks failures that a healthy instance can also produce, such as when callers
+/// exceed a rate limit or abandon a long poll.
 fn load(status: Status, requests: u64, is_ambiguous: bool) -> Load {
     let load = Load::from_status(status, requests);
     Load {
@@ -231,14 +237,15 @@ fn latencies(point: &HistogramDataPoint) -> Option<Load> {
 
     Some(Load {
         latencies,
-        // The cast saturates, and makes NaN 0.
+        // The cast saturates and converts NaN to 0.
         latency_total: Duration::from_micros(point.sum as u64),
         ..Load::default()
     })
 }
 
 impl Key<'_> {
-    /// Parses the first tag that has this format. The user's configuration can add other tags.
+    /// Parses the first tag in the expected format, skipping any that the user's configuration
+    /// added.
     fn parse(tags: &[KeyValue]) -> Option<Key<'_>> {
         tags.iter().flat_map(|tag| &tag.value).find_map(|tag| {
             let mut fields = tag.string_value.splitn(TAG_FIELDS, '|');
@@ -259,13 +266,13 @@ impl Key<'_> {
         })
     }
 
-    /// The wait of a call without a response. `None` while the request was not sent completely.
+    /// Returns how long the request waited for a response, or `None` if it wasn't fully sent.
     fn wait(&self) -> Option<Duration> {
         let millis = self.extra.strip_prefix("0+")?.parse().ok()?;
         Some(Duration::from_millis(millis))
     }
 
-    /// Reads the result of `compare` in `response_features.lua`.
+    /// Parses the output of `compare` in `response_features.lua`.
     fn sampled(&self) -> SampleKey {
         let mut parts = self.extra.split(',');
         let body = parts.next();
@@ -289,9 +296,9 @@ impl Key<'_> {
     }
 }
 
-/// The status of a call, from its HTTP code, its gRPC status and Envoy's response flags.
+/// Derives a request's status from its HTTP code, gRPC status and Envoy response flags.
 ///
-/// `flags` is a list separated by commas, or `-` if there are none.
+/// `flags` is a comma-separated list, or `-` if there are none.
 fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
     let has = |wanted: &[&str]| flags != "-" && flags.split(',').any(|flag| wanted.contains(&flag));
     let (number, _sent) = grpc_field.rsplit_once('=').unwrap_or_default();
@@ -300,18 +307,20 @@ fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
         Some(grpc) if code == 200 => Status::grpc(grpc),
         _ => Status::http(code),
     };
-    // Envoy gives UNKNOWN to a gRPC response that has no status yet.
+    // Envoy reports UNKNOWN (2) for a gRPC response that was cut off before its status arrived.
     let is_unfinished = (200..300).contains(&code) && matches!(grpc, None | Some(2));
 
     match status.outcome() {
-        // Either side can close a WebSocket, so after the upgrade the flags show no failure.
+        // Either side may close a WebSocket, so reset flags after an upgrade don't indicate a
+        // failure.
         _ if code == 101 => status,
         Outcome::Failure if has(UNREACHABLE_FLAGS) => Status::NO_INSTANCE,
         _ if has(&["UT"]) => Status::TIMEOUT,
         _ if is_unfinished && has(UPSTREAM_RESET_FLAGS) => Status::BROKEN,
         Outcome::Failure if has(UPSTREAM_RESET_FLAGS) => Status::RESET,
         _ if is_unfinished && has(DOWNSTREAM_RESET_FLAGS) => Status::STREAM_CLOSED,
-        // Any visitor can send a gRPC request to a web page. That is no failure of the instance.
+        // A gRPC request got a non-gRPC response. Anyone can cause this by sending gRPC to a web
+        // page, so don't blame the instance.
         _ if code == 200 && grpc_field == "2=" => Status::CLIENT_ERROR,
         _ => status,
     }

@@ -1,31 +1,37 @@
-//! The parts of a route that choose the instance of each attempt: the hash key and retries.
+//! The hash and retry policies, which determine the instance that each attempt goes to.
 
 use prost::Message;
 use trimtab_proto::xds::v1::{
     HashPolicy, HashedHeader, PreviousPrioritiesConfig, RetryExtension, RetryPolicy,
 };
 
-/// The header with the key for consistent hashing.
+/// The header that carries the consistent hashing key.
 const KEY_HEADER: &str = "trimtab-key";
 
-/// Envoy retries only requests that the instance has not processed. gRPC clients ignore these
-/// conditions: they retry such requests by themselves (proposal A6).
+/// Envoy's retry conditions, limited to requests that the instance hasn't processed.
+///
+/// gRPC clients ignore these conditions, but retry such requests transparently (gRFC A6).
 const RETRY_ON: &str = "connect-failure,refused-stream,reset-before-request";
 
-/// Envoy ejects only a part of a group. So a call needs retries to leave a group that is gone.
+/// Number of attempts before Envoy moves on to the next priority.
+///
+/// Envoy only ejects some of a group's instances, so failing over from a dead group relies on
+/// retries.
 const ATTEMPTS_PER_PRIORITY: i32 = 2;
 
-/// These retries are enough for the client's zone, the other zones, and one more group.
+/// Enough retries to try the client's zone, the other zones and one fallback group.
 const RETRIES: u32 = 5;
 
-/// How often a retry chooses again to avoid the instances of earlier attempts.
+/// Maximum number of times that a retry repeats host selection to avoid instances it has already
+/// tried.
 const HOST_SELECTION_ATTEMPTS_MAX: i64 = 5;
 
 const PREVIOUS_HOSTS: &str =
     "type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate";
 const PREVIOUS_PRIORITIES: &str = "type.googleapis.com/envoy.extensions.retry.priority.previous_priorities.v3.PreviousPrioritiesConfig";
 
-/// Only a cluster with consistent hashing uses it. Without the header, the hash is random.
+/// Builds the hash policy, which only affects clusters that use consistent hashing. Requests
+/// without the key header get a random hash.
 pub(super) fn hash_policy() -> HashPolicy {
     HashPolicy {
         header: Some(HashedHeader {

@@ -1,12 +1,13 @@
-//! The part of a service's policy that is in its clusters: balancing and ejection.
+//! Cluster-level policy: load balancing and outlier detection.
 //!
-//! Ejection must never take a whole group. The client would send the group's share to its fallback
-//! endpoints, and a rollout would not see a bad release fail. Clients know no such rule, so three
-//! limits ensure it:
+//! A client must never eject an entire group for returning errors. The group's traffic would move
+//! to its fallback endpoints, hiding a bad release from canary analysis. xDS can't express that
+//! rule directly, so three limits enforce it:
 //!
-//! - A cluster with one instance ejects it only for failed connections.
-//! - The percentage is at most [`EJECTED_PERCENT_MAX`].
-//! - Envoy and grpc-js count fallback endpoints for the percentage, so a cluster has few of them.
+//! - A single-instance cluster only ejects on connection failures.
+//! - The ejection percentage is capped at [`EJECTED_PERCENT_MAX`].
+//! - The number of fallback endpoints is capped, because Envoy and grpc-js include them when
+//!   applying the percentage.
 
 use std::time::Duration;
 
@@ -19,29 +20,34 @@ use trimtab_registry::policy::{Balancing, OutlierPolicy, RoutePolicy};
 
 use crate::adapters::xds::user_agent::{EJECTED_PERCENT_MAX, Feature, UserAgent};
 
-/// How often clients end ejections. gRPC clients also count the failures of this time.
+/// How often clients check for expired ejections. gRPC clients also measure error rates over this
+/// interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The longest ejection, unless the first one is longer. The client crate has the same limit.
+/// Maximum ejection time, unless the base ejection time is longer. Matches the client crate.
 const EJECTION_MAX: Duration = Duration::from_secs(300);
 
-/// The first and the longest ejection after 5 failed connections, if the policy ejects nothing.
+/// Base ejection time after 5 connection failures, used when outlier detection is otherwise
+/// disabled.
 const UNREACHABLE_EJECTION: Duration = Duration::from_secs(1);
 const UNREACHABLE_EJECTION_MAX: Duration = Duration::from_secs(10);
 
-/// gRPC clients cannot count failures in a row. They eject an instance if more than this percentage
-/// of its calls in one interval failed. It is high, because they also count client errors.
+/// Error rate above which gRPC clients eject an instance, as a percentage per interval.
+///
+/// gRPC clients can't track consecutive failures, so they use this instead. The threshold is high
+/// because they also count client errors.
 const FAILED_PERCENT: u32 = 99;
 
-/// By default, Envoy builds a ring of up to 8 million entries if weights differ much.
+/// Maximum hash ring size. Envoy's default lets the ring grow to 8 million entries when weights
+/// vary widely.
 const RING_SIZE_MAX: u64 = 65_536;
 
 const POLICIES: &str = "type.googleapis.com/envoy.extensions.load_balancing_policies";
 
-/// What a cluster depends on, besides its name and its client.
+/// The subset of a service's policy that is encoded in a cluster resource.
 ///
-/// The policy must seldom change, and never because weights shift. Envoy replaces a cluster that
-/// changes, and reports nothing more about the calls that are in flight in the old one.
+/// This must change rarely, and never as a result of a traffic shift. When a cluster changes, Envoy
+/// replaces it and stops reporting the old cluster's in-flight requests.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct ClusterPolicy {
     balancing: Balancing,
@@ -49,7 +55,7 @@ pub struct ClusterPolicy {
 }
 
 impl ClusterPolicy {
-    /// The policy of a cluster with this number of own instances.
+    /// Derives the policy for a cluster with the given number of instances, excluding fallbacks.
     pub fn new(policy: &RoutePolicy, instances: usize) -> ClusterPolicy {
         let RoutePolicy {
             fallback: _,
@@ -67,17 +73,19 @@ impl ClusterPolicy {
         }
     }
 
-    /// The maximum number of fallback endpoints of a cluster. Some clients apply the percentage of
-    /// ejection to all endpoints, so with more fallbacks they could eject more than
-    /// [`EJECTED_PERCENT_MAX`] of the cluster's own instances.
+    /// Returns the maximum number of fallback endpoints for a cluster.
+    ///
+    /// Some clients apply the ejection percentage to all endpoints, including fallbacks. With too
+    /// many fallbacks, they could eject more than [`EJECTED_PERCENT_MAX`] of the cluster's own
+    /// instances.
     pub fn fallbacks_max(self, instances: usize) -> usize {
         self.outliers.map_or(usize::MAX, |outliers| {
             instances * EJECTED_PERCENT_MAX as usize / percent(outliers) as usize - instances
         })
     }
 
-    /// A cluster with only the fields of this policy. A client that lacks the balancer gets round
-    /// robin.
+    /// Returns a cluster with only the policy fields set. Uses round robin if the client doesn't
+    /// support the configured algorithm.
     pub(super) fn fields(self, user_agent: UserAgent) -> Cluster {
         let ejects = user_agent.supports(Feature::OutlierDetection);
         let mut cluster = Cluster {
@@ -105,8 +113,9 @@ impl ClusterPolicy {
     }
 
     fn outlier_detection(self, user_agent: UserAgent) -> OutlierDetection {
-        // Only Envoy enforces this: it ejects all instances that it cannot connect to. Ejection by
-        // success rate stays off, because it ejects for a single error if the others have none.
+        // The base config ejects every instance that can't be connected to, which only Envoy
+        // enforces. Success rate ejection is disabled because a single error triggers it when the
+        // other instances have none.
         let unreachable = OutlierDetection {
             interval: INTERVAL.try_into().ok(),
             base_ejection_time: UNREACHABLE_EJECTION.try_into().ok(),
@@ -150,7 +159,7 @@ impl ClusterPolicy {
                 enforcing_failure_percentage: Some(100),
                 failure_percentage_threshold: Some(FAILED_PERCENT),
                 failure_percentage_request_volume: failures,
-                // If only one instance takes calls, it must not be ejected.
+                // Never eject the only instance that is receiving traffic.
                 failure_percentage_minimum_hosts: Some(2),
                 ..common
             }
@@ -162,7 +171,10 @@ fn percent(outliers: OutlierPolicy) -> u32 {
     outliers.max_ejected_percent.get().min(EJECTED_PERCENT_MAX)
 }
 
-/// With `lb_policy`, grpc-go would ignore the weights of localities, and so capacities and zones.
+/// Builds a policy that picks a locality by weight, then applies least-request within it.
+///
+/// Setting `lb_policy` instead would make grpc-go ignore locality weights, which encode capacity
+/// and zone preference.
 fn least_request_within_localities() -> LoadBalancingPolicy {
     let within = WrrLocality {
         endpoint_picking_policy: Some(balancer("least_request.v3.LeastRequest", Vec::new())),
@@ -192,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_client_gets_round_robin_whatever_the_policy() {
+    fn unknown_client_always_gets_round_robin() {
         for balancing in [Balancing::LeastLoaded, Balancing::ConsistentHash] {
             let policy = RoutePolicy {
                 balancing,

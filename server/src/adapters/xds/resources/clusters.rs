@@ -18,22 +18,25 @@ use crate::adapters::xds::user_agent::UserAgent;
 const PROTOCOL_OPTIONS: &str =
     "type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
 
-/// Connect timeout of Envoy.
+/// Envoy's timeout for connecting to an instance.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of connections of an Envoy to one release. Otherwise a release that hangs could
-/// use up all its files.
+/// Per-cluster connection limit, which keeps a hanging release from exhausting Envoy's file
+/// descriptors.
 const CONNECTIONS_MAX: u32 = 4_096;
 
-/// grpc-java before 1.70 reads a larger limit as a negative one, and fails all calls.
+/// The largest safe circuit breaker limit. grpc-java before 1.70 interprets larger values as
+/// negative and fails every request.
 const UNLIMITED: u32 = i32::MAX.unsigned_abs();
 
-/// How long Envoy waits for the endpoints of a cluster that has changed, before it uses those that
-/// it had. It takes no other cluster meanwhile. A replica cannot send the endpoints of a group that
-/// ended before the client connected to it.
+/// How long Envoy waits for an updated cluster's endpoints before reusing the previous ones.
+///
+/// This is short because Envoy blocks other cluster updates while it waits, and the endpoints may
+/// never arrive: a replica can't send them if the group was removed before the client connected.
 const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The cluster with this name. `certificates`: where this client finds its certificate.
+/// Builds the named cluster. `certificates` specifies where the client loads its TLS certificates
+/// from.
 pub fn cluster(
     name: &str,
     policy: ClusterPolicy,
@@ -50,7 +53,8 @@ pub fn cluster(
     };
     let options = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions".to_owned();
 
-    // Without this, clients fail calls above 1,024 in flight, and Envoy retries 3 at a time.
+    // Raise the default circuit breaker limits, which allow only 1,024 in-flight requests and, in
+    // Envoy, 3 concurrent retries.
     let thresholds = Thresholds {
         max_connections: Some(CONNECTIONS_MAX),
         max_pending_requests: Some(UNLIMITED),
@@ -75,13 +79,13 @@ pub fn cluster(
             }),
             transport_socket: tls
                 .map(|(identity, source)| upstream_tls::transport_socket(identity, source)),
-            // Envoy calls ejected instances only when all are ejected. With 0 it would fail those
-            // calls.
+            // A 1% panic threshold makes Envoy use ejected instances only as a last resort. A
+            // threshold of 0 would fail requests once all instances are ejected.
             common_lb_config: Some(CommonLbConfig {
                 healthy_panic_threshold: Some(Percent { value: 1.0 }),
             }),
             typed_extension_protocol_options: BTreeMap::from([(options, protocols)]),
-            // Enables load reports of gRPC clients.
+            // Enables load reporting in gRPC clients.
             lrs_server: Some(ConfigSource {
                 resource_api_version: ApiVersion::V3.into(),
                 config_source_specifier: Some(ConfigSourceSpecifier::Self_(Nothing {})),

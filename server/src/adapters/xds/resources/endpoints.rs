@@ -1,4 +1,4 @@
-//! Builds the endpoints of clusters (EDS).
+//! Builds cluster endpoints (EDS).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -11,9 +11,11 @@ use trimtab_proto::xds::v1::{
 use super::{Resource, address};
 use crate::adapters::xds::names::{self, Type};
 
-/// In percent. Envoy moves calls to the next priority when the healthy part of a cluster, times
-/// this factor, is below 100 %. With this value one healthy instance of 20,000 is enough. So the
-/// share of a release does not depend on the health of its instances.
+/// Envoy's overprovisioning factor, as a percentage.
+///
+/// Envoy spills traffic to the next priority when the healthy fraction of endpoints times this
+/// factor drops below 100%. With this value, one healthy instance in 20,000 prevents spillover, so
+/// a release's share doesn't depend on how many of its instances are healthy.
 const OVERPROVISIONING_FACTOR: u32 = 100 * 20_000;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -21,37 +23,43 @@ pub struct Member<'a> {
     /// IP address and port.
     pub address: SocketAddr,
     pub group: &'a str,
-    /// The instance id, if the instance gets a locality of its own.
+    /// The instance ID, if the instance should have its own locality.
     pub id: Option<&'a str>,
-    /// Whether the endpoint has its group as its host name. Envoy reads that fastest for reports.
+    /// Whether to set the endpoint's hostname to its group name, which is the cheapest way for
+    /// Envoy to report the group.
     pub has_host_name: bool,
     pub zone: &'a str,
     pub capacity: u32,
-    /// The step of its slow start, if it does not have its full share yet.
+    /// The current slow-start step, or `None` if the instance is at full weight.
     pub step: Option<u32>,
-    /// Relative weight within its tier, from 1. It follows from capacity, step and zone.
+    /// Relative weight within the tier, derived from capacity, slow start and zone. At least 1.
     pub weight: u32,
 }
 
-/// How a client derives the share of an endpoint.
+/// How a client combines endpoint and locality weights.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Weighting {
-    /// Envoy uses the weight of the endpoint. gRPC clients use the weight of the locality, and
-    /// divide its calls evenly. So endpoints of equal weight form a locality, unless they have an
-    /// id.
+    /// The client uses only one of the two weights.
+    ///
+    /// Envoy uses endpoint weights, while gRPC clients use locality weights and balance evenly
+    /// within each locality. To satisfy both, a locality only contains endpoints of equal weight,
+    /// and endpoints with an ID get their own.
     Either,
-    /// The ring hash of gRPC multiplies both weights. Newer versions first divide the weight of the
-    /// endpoint by the sum in its locality. Old and new versions agree if a group is one locality,
-    /// or if each locality has one endpoint of weight 1.
+    /// The client multiplies the two weights, as gRPC's ring hash does.
+    ///
+    /// Newer versions normalize endpoint weights within each locality first. Old and new versions
+    /// agree as long as the whole group is one locality, or each locality has a single endpoint of
+    /// weight 1.
     Product,
 }
 
-/// The endpoints of a group, and of the groups that take its calls while the client cannot connect
-/// to any of them. `tiers` has the group's own endpoints first. An address is used in the first
-/// tier that has it.
+/// Builds a cluster's endpoints, assigning one priority to each tier.
+///
+/// `tiers` starts with the group's own endpoints, followed by the fallbacks to use when none of
+/// those are reachable. Only the first occurrence of each address is kept.
 pub fn endpoints(cluster: &str, tiers: &[Vec<Member<'_>>], weighting: Weighting) -> Resource {
-    // gRPC rejects duplicate addresses and gaps between priorities. So each address is used once,
-    // and a tier that is left empty gets no priority.
+    // gRPC rejects duplicate addresses and gaps in priorities, so deduplicate addresses and skip
+    // empty tiers.
     let mut seen = BTreeSet::new();
     let mut endpoints = Vec::new();
     let mut priority = 0;
@@ -81,13 +89,14 @@ pub fn endpoints(cluster: &str, tiers: &[Vec<Member<'_>>], weighting: Weighting)
     )
 }
 
-/// A cluster without endpoints.
+/// Builds an empty endpoint list for a cluster.
 pub fn no_endpoints(cluster: &str) -> Resource {
     endpoints(cluster, &[], Weighting::Either)
 }
 
-/// What the endpoints of a locality have in common. Keys that differ have different names, because
-/// gRPC clients reject a duplicate.
+/// The key that groups endpoints into localities.
+///
+/// Distinct keys must produce distinct locality names, because gRPC clients reject duplicates.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct LocalityKey<'a> {
     group: &'a str,
@@ -98,7 +107,7 @@ struct LocalityKey<'a> {
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Members<'a> {
     All,
-    /// With this capacity, at this step of their slow start.
+    /// Instances with the same capacity and slow-start step.
     Equal(u32, Option<u32>),
     Instance(&'a str),
 }
@@ -165,7 +174,8 @@ fn locality(
 
     LocalityLbEndpoints {
         locality: Some(Locality {
-            // Load reports have the locality, which names the group and the instance that answered.
+            // Load reports echo the locality, so use it to identify the group and instance that
+            // served a request.
             region: key.group.to_owned(),
             zone: key.zone.to_owned(),
             sub_zone: key.sub_zone(),

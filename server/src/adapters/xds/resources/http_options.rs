@@ -1,6 +1,7 @@
-//! The HTTP settings of Envoy that differ from its defaults. `docs/guides/envoy.md` lists them all.
+//! Overrides for Envoy's default HTTP settings, all of which are listed in `docs/guides/envoy.md`.
 //!
-//! A request that an instance accepts directly should also pass the Envoy.
+//! The goal is transparency: any request that works against an instance directly should also work
+//! through Envoy.
 
 use std::time::Duration;
 
@@ -11,27 +12,33 @@ use trimtab_proto::xds::v1::{
 };
 use trimtab_registry::instance::Protocol;
 
-/// Limits of the headers of a request or a response.
+/// Maximum total size of request or response headers.
 const HEADERS_KIB_MAX: u32 = 256;
 const HEADERS_MAX: u32 = 1_000;
 
-/// WebSockets, event streams and long polls can be quiet for long. The limit frees the calls of
-/// peers that have vanished.
+/// Cleans up streams whose peer has vanished. The timeout is generous because WebSockets, event
+/// streams and long polls can be idle for long periods.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Without these two, a slow caller could hold memory for [`STREAM_IDLE_TIMEOUT`].
+/// Together with [`FLUSH_TIMEOUT`], keeps slow callers from holding memory for the full
+/// [`STREAM_IDLE_TIMEOUT`].
 const REQUEST_HEADERS_TIMEOUT: Duration = Duration::from_secs(60);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// A request fails if an HTTP/1.1 instance closes the idle connection at that moment. So Envoy
-/// closes it first. gunicorn waits 2 seconds, Node.js and uvicorn 5.
+/// Idle timeout for HTTP/1.1 connections to instances.
+///
+/// A request fails if the instance closes an idle connection just as Envoy reuses it, so Envoy must
+/// time out first. gunicorn's timeout is 2 seconds, and Node.js and uvicorn use 5.
 const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Envoy answers an unknown upgrade with 403. A server may ignore the offer, so Envoy removes all
-/// but `websocket`. RE2 has no negation, and no other upgrade of HTTP/1.1 starts with this letter.
+/// Matches the `Upgrade` values that Envoy should strip: everything except `websocket`.
+///
+/// Envoy would otherwise reject unknown upgrades with a 403, even though servers are free to ignore
+/// them. RE2 has no negative lookahead, so the pattern relies on no other HTTP/1.1 upgrade starting
+/// with `w`.
 const IGNORED_UPGRADES: &str = "[^wW].*";
 
-/// The fields of a connection manager, for connections from callers.
+/// Returns the connection manager settings for connections from callers.
 pub(super) fn downstream() -> Value {
     let seconds = |time: Duration| format!("{}s", time.as_secs());
     json!({
@@ -42,7 +49,7 @@ pub(super) fn downstream() -> Value {
             "allow_custom_methods": true,
             "ignore_http_11_upgrade": [{ "safe_regex": { "regex": IGNORED_UPGRADES } }],
         },
-        // As in `http2`.
+        // See `http2` for why these options are needed.
         "http2_protocol_options": {
             "allow_connect": true,
             "override_stream_error_on_invalid_http_message": true,
@@ -50,7 +57,7 @@ pub(super) fn downstream() -> Value {
         "common_http_protocol_options": { "max_headers_count": HEADERS_MAX },
         "max_request_headers_kb": HEADERS_KIB_MAX,
         "upgrade_configs": [{ "upgrade_type": "websocket" }],
-        // The instance decides whether it wants the body.
+        // Let the instance decide how to respond to `Expect: 100-continue`.
         "proxy_100_continue": true,
         "server_header_transformation": "PASS_THROUGH",
         "use_remote_address": true,
@@ -60,8 +67,9 @@ pub(super) fn downstream() -> Value {
     })
 }
 
-/// The settings for connections to instances with this protocol. Without one, Envoy uses the
-/// version of each request. gRPC clients ignore all of it.
+/// Returns the settings for connections to instances. gRPC clients ignore them.
+///
+/// If `protocol` is `None`, Envoy uses the same HTTP version as the downstream request.
 pub(super) fn upstream(protocol: Option<Protocol>) -> HttpProtocolOptions {
     let http1 = Http1ProtocolOptions {
         enable_trailers: true,
@@ -95,9 +103,10 @@ pub(super) fn upstream(protocol: Option<Protocol>) -> HttpProtocolOptions {
 
 fn http2() -> Http2ProtocolOptions {
     Http2ProtocolOptions {
-        // For WebSockets.
+        // Required for WebSockets over HTTP/2.
         allow_connect: true,
-        // Otherwise one invalid message ends all calls on its connection.
+        // Reset only the offending stream on an invalid message, instead of closing the whole
+        // connection.
         override_stream_error_on_invalid_http_message: Some(true),
     }
 }

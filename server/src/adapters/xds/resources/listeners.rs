@@ -19,13 +19,13 @@ const ROUTER: &str = "type.googleapis.com/envoy.extensions.filters.http.router.v
 const CONNECTION_MANAGER: &str = "type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager";
 const TYPED_STRUCT: &str = "type.googleapis.com/xds.type.v3.TypedStruct";
 
-/// Name of the listener for an Envoy at the edge.
+/// The name of an edge Envoy's main listener.
 pub const EDGE_LISTENER: &str = "trimtab-edge";
 
-/// Name of a gateway's listener for an ingress.
+/// The name of a gateway's listener for ingress traffic.
 const INGRESS_LISTENER: &str = "trimtab-ingress";
 
-/// The listener that a gRPC client requests for `xds:///NAME`.
+/// Builds the API listener that a gRPC client requests for `xds:///NAME`.
 pub fn listener(name: &str, route: &str) -> Resource {
     let manager = connection_manager(route);
     Resource::new(
@@ -40,7 +40,8 @@ pub fn listener(name: &str, route: &str) -> Resource {
     )
 }
 
-/// The listeners of an Envoy, with their names. Both use the route with all its services.
+/// Returns the name and resource of each listener configured for an Envoy. All of them use the edge
+/// route.
 pub fn edge_listeners(edge: &EdgeConfig) -> impl Iterator<Item = (&'static str, Resource)> {
     let main = edge.listen.map(|listen| {
         (
@@ -81,7 +82,8 @@ fn socket_listener(name: &str, listen: SocketAddr, manager: &Value) -> Resource 
     )
 }
 
-/// Marks each request before Envoy chooses its route, so that the internal hosts can refuse it.
+/// Builds the ingress connection manager, which tags requests before routing so that internal
+/// virtual hosts can reject them.
 fn ingress_manager(edge: &EdgeConfig) -> Value {
     let mut manager = edge_manager(edge);
     let marker = json!({ "append": {
@@ -96,7 +98,8 @@ fn ingress_manager(edge: &EdgeConfig) -> Value {
     manager
 }
 
-/// The filter of the listener [`EDGE_LISTENER`], for a listener in a bootstrap.
+/// Returns the network filter used by [`EDGE_LISTENER`], for embedding in a static bootstrap
+/// listener.
 pub fn edge_filter(edge: &EdgeConfig) -> Value {
     let mut manager = edge_manager(edge);
     manager["@type"] = json!(CONNECTION_MANAGER);
@@ -123,8 +126,8 @@ fn edge_manager(edge: &EdgeConfig) -> Value {
     ));
 
     if edge.namespace.is_some() {
-        // Callers leave a Pod that terminates only when they connect again. The chart's preStop
-        // sleep is longer.
+        // Callers only move off a terminating gateway Pod when they reconnect, so limit connection
+        // age to less than the chart's preStop sleep.
         manager["common_http_protocol_options"]["max_connection_duration"] = json!("20s");
         manager["http1_safe_max_connection_duration"] = json!(true);
     }

@@ -1,4 +1,4 @@
-//! Builds the conditions of routes, in forms that all clients accept.
+//! Builds route matchers, using only the forms that all xDS clients support.
 
 use std::ops::Range;
 
@@ -9,11 +9,11 @@ use trimtab_registry::rule::{Condition, ValueMatch};
 
 pub(super) const BUCKET_HEADER: &str = "trimtab-bucket";
 
-/// A gateway adds this header to each request that arrives at its port for an ingress.
+/// The header that a gateway adds to every request on its ingress port.
 pub(super) const INGRESS_HEADER: &str = "trimtab-ingress";
 
-/// The size of a regular expression's program, which is enough for the longest cookie of a rule.
-/// With its default of 100, Envoy would reject the route.
+/// Maximum RE2 program size, enough for the longest cookie rule. Envoy's default of 100 would cause
+/// it to reject the route.
 const PROGRAM_SIZE_MAX: u32 = 4_096;
 
 pub(super) fn any_request() -> RouteMatch {
@@ -69,7 +69,9 @@ fn path_prefix(prefix: &str) -> RouteMatch {
     }
 }
 
-/// Matches all cookies of a request. Clients join several cookie headers with commas.
+/// Builds a regex that finds a cookie anywhere in the `Cookie` header.
+///
+/// Commas also count as separators, because clients use them to join repeated headers.
 fn cookie_pattern(name: &str, value: &ValueMatch) -> String {
     let rest = match value {
         ValueMatch::Exact(text) => format!(r"{}[ \t]*(?:[;,].*)?", escaped(text)),

@@ -19,25 +19,27 @@ use crate::adapters::xds::names::{DOMAIN, EDGE_ROUTE, Type};
 use crate::adapters::xds::routing::{Routing, Split};
 use crate::convert;
 
-/// The header that counts the Envoys which a request has passed: each appends `1` to its value.
+/// The hop count header, to which each Envoy appends a `1`.
 ///
-/// A service can register the address of the Envoy itself. Without this count, a request would then
-/// loop until the Envoy has no memory left.
+/// This detects routing loops. If a service registered Envoy's own address, requests would
+/// otherwise loop until Envoy ran out of memory.
 const HOP_HEADER: &str = "x-trimtab-hop";
 
-/// A request that has passed this number of Envoys gets the status 508 Loop Detected. Proxies
-/// between them keep the header.
+/// Number of Envoy hops after which a request fails with 508 Loop Detected. Other proxies along the
+/// way preserve the count.
 const HOPS_MAX: usize = 8;
 
-/// A service, for its virtual hosts.
+/// The inputs for building a service's virtual hosts.
 #[derive(Clone, Copy, Debug)]
 pub struct Host<'a> {
     pub service: &'a str,
     pub routing: &'a Routing,
 }
 
-/// The route of one service. `edge` is `None` for gRPC clients. They do not forward requests, and
-/// some reject a route that detects loops.
+/// Builds the route for a single service.
+///
+/// `edge` is `None` for gRPC clients. Their routes omit loop detection, since they don't proxy
+/// requests and some of them would reject it.
 pub fn route(host: Host<'_>, edge: Option<&EdgeConfig>) -> Resource {
     let route = match edge {
         Some(edge) => for_envoy(host.service, single_service_hosts(host, edge), edge),
@@ -53,7 +55,7 @@ pub fn route(host: Host<'_>, edge: Option<&EdgeConfig>) -> Resource {
     Resource::new(Type::Route, &route)
 }
 
-/// The route of an Envoy at the edge.
+/// Builds the combined route for all of an edge Envoy's services.
 pub fn edge_route(hosts: &[Host<'_>], edge: &EdgeConfig) -> Resource {
     let virtual_hosts = match (hosts, &edge.namespace) {
         (_, Some(from)) => gateway::virtual_hosts(hosts, &from.namespace, edge),
@@ -67,18 +69,21 @@ pub fn edge_route(hosts: &[Host<'_>], edge: &EdgeConfig) -> Resource {
     Resource::new(Type::Route, &for_envoy(EDGE_ROUTE, virtual_hosts, edge))
 }
 
-/// A service takes requests for any host, except for the names of groups and of other services.
-/// Otherwise a test of one release could pass on another.
+/// Builds the virtual hosts for an Envoy that proxies a single service.
+///
+/// The service accepts any hostname, except that unknown group and service names get a 404. This
+/// prevents a test aimed at one release from silently passing against another.
 fn single_service_hosts(host: Host<'_>, edge: &EdgeConfig) -> Vec<VirtualHost> {
     let mut service = public_host(host, edge);
     service.domains.push("*".to_owned());
-    // The host itself can be a `GROUP.SERVICE`, so only its last label names the service.
+    // `host.service` may have the form `GROUP.SERVICE`, so take the last label.
     let name = host.service.rsplit('.').next().unwrap_or(host.service);
 
     let reason = if edge.has_group_names {
-        "no group or service of this listener has this name\n"
+        "host does not match any group or service on this listener\n"
     } else {
-        "names of groups are off: see --group-names and --host of trimtab xds bootstrap\n"
+        "routing by group name is disabled; see the --group-names and --host flags of trimtab \
+         xds bootstrap\n"
     };
     let unknown = VirtualHost {
         name: "trimtab:unknown".to_owned(),
@@ -105,13 +110,14 @@ fn service_host(host: Host<'_>) -> VirtualHost {
         routes.push(forward(matchers::condition(rule), split));
     }
 
-    // Higher buckets come first, because grpc-java includes the end of a range. A bucket at a
-    // boundary then matches two ranges, and the first match must be the higher one.
+    // grpc-java treats the end of a range as inclusive, so a boundary bucket matches two ranges.
+    // List them in descending order so that the correct, higher range wins.
     for (range, split) in routing.buckets.iter().rev() {
         routes.push(forward(matchers::buckets(range), split));
     }
 
-    // The weights match all calls, so none reaches the announced clusters.
+    // The weighted route matches every request, so the announced clusters after it receive no
+    // traffic.
     for split in [&routing.weights, &routing.announced] {
         if !split.is_empty() {
             routes.push(forward(matchers::any_request(), split));
@@ -137,8 +143,8 @@ fn with_settings(mut virtual_host: VirtualHost, host: Host<'_>, edge: &EdgeConfi
         .get(host.service)
         .or_else(|| edge.response_timeouts.get("*"));
     for route in &mut virtual_host.routes {
-        // The timeout is set per try. Unlike the route's timeout, that ends when the response
-        // headers arrive, so it does not cut off a long body.
+        // Use a per-try timeout. Unlike the route timeout, it stops when the response headers
+        // arrive, so it doesn't cut off long bodies.
         if let Some(action) = &mut route.route
             && let Some(retries) = &mut action.retry_policy
         {
@@ -174,9 +180,9 @@ fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> Rout
         ..StringMatcher::default()
     });
     let has_looped = matchers::header(HOP_HEADER, has_looped);
-    let loop_breaker = direct_response(has_looped, StatusCode::LOOP_DETECTED, "too many proxies\n");
+    let loop_breaker = direct_response(has_looped, StatusCode::LOOP_DETECTED, "routing loop detected: too many proxies\n");
 
-    // Envoy rejects duplicate domains, which the services `v2.a` and `a` could cause.
+    // Envoy rejects duplicate domains, which can occur if it routes to both `a` and `v2.a`.
     let mut seen = BTreeSet::new();
     for host in &mut hosts {
         host.domains.retain(|domain| seen.insert(domain.clone()));
@@ -206,8 +212,8 @@ fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> Rout
         name: name.to_owned(),
         virtual_hosts: hosts,
         request_headers_to_add: vec![hop],
-        // Envoy treats no client address as internal, so it removes these headers from each request
-        // before it chooses a route.
+        // Envoy treats every client as external, so it strips these headers from all requests
+        // before routing.
         internal_only_headers,
         ignore_port_in_host_matching: true,
         typed_per_filter_config: edge.sticky.iter().map(sticky::script).collect(),
@@ -236,11 +242,11 @@ fn forward(matcher: RouteMatch, split: &Split) -> Route {
     let action = RouteAction {
         weighted_clusters: Some(WeightedCluster {
             clusters: clusters.collect(),
-            // Without the total, grpc-go before 1.55 rejects the route, and grpc-js-xds 1.14.0
-            // sends all calls to the first cluster.
+            // Without `total_weight`, grpc-go before 1.55 rejects the route, and grpc-js-xds 1.14.0
+            // sends all traffic to the first cluster.
             total_weight: Some(split.iter().map(|(_, weight)| weight).sum()),
         }),
-        // Disables Envoy's timeout of 15 seconds.
+        // Zero disables Envoy's default 15-second timeout.
         timeout: Some(prost_types::Duration::default()),
         retry_policy: Some(attempts::retry_policy()),
         hash_policy: vec![attempts::hash_policy()],

@@ -1,8 +1,9 @@
-//! Makes Envoy keep each user on one release.
+//! Sticky routing for Envoy, which keeps each user on one release.
 //!
-//! A Lua filter gives each request the bucket of its user, before Envoy chooses the route. Envoy's
-//! own hash policy sets its cookie only after that, so the first request could go to another
-//! release. The script is a part of the route configuration, so that it works on any listener.
+//! A Lua filter tags each request with the user's bucket before routing. Envoy's built-in hash
+//! policy isn't suitable because it sets its cookie after routing, so a user's first request could
+//! reach a different release. The script is delivered in the route configuration so that it works
+//! with any listener.
 
 use prost::Message;
 use serde_json::{Value, json};
@@ -14,12 +15,12 @@ use crate::adapters::xds::request_stats::config::extension;
 
 const FILTER: &str = "trimtab.sticky";
 
-/// The filter of the listener, without a script.
+/// Builds the listener's Lua filter. The route supplies the script.
 pub(super) fn filter() -> Value {
     extension(FILTER, "filters.http.lua.v3.Lua", json!({}))
 }
 
-/// The name of the filter, and its script.
+/// Returns the filter name and the per-route config that contains its script.
 pub(super) fn script(sticky: &Sticky) -> (String, prost_types::Any) {
     let setting = match sticky {
         Sticky::Header(name) => format!("local HEADER = '{name}'\n"),

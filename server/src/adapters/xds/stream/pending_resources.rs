@@ -1,4 +1,4 @@
-//! The resources of each type to send now (pure).
+//! Computes the resources of each type that a client should currently have.
 
 use std::collections::BTreeMap;
 
@@ -36,8 +36,8 @@ impl Stream {
                     .snapshot
                     .iter()
                     .flat_map(|snapshot| snapshot.clusters.keys());
-                // Envoy gets a cluster for calls by name when a route needs it. It keeps the
-                // cluster after that, because it reports no calls in flight of a removed one.
+                // Send a by-name cluster only once a route needs it, but keep it afterward, because
+                // Envoy stops reporting in-flight requests for removed clusters.
                 let is_needed = |name: &&String| {
                     names::routed_by(name) == RoutedBy::Weight
                         || state
@@ -93,16 +93,16 @@ impl Stream {
             (Some((sent, resource)), _) if sent.is_callable => {
                 Content::Known(sent, resource.clone())
             }
-            // A retained cluster keeps its last endpoints. If the client got them on another
-            // stream, they are not known here, so nothing is sent.
+            // Retained clusters keep their last endpoints. If those came from a previous stream,
+            // send nothing so that the client keeps its copy.
             (_, Some(Some(retained))) => known(Resource::clone(retained)),
             (_, Some(None)) => Content::Unchanged,
-            // The client has the cluster from an older route, and drops it after it accepts a newer
-            // one.
+            // The cluster belongs to an older route, and the client will drop it once it accepts
+            // the new one.
             _ if is_named && !is_routed => Content::Unchanged,
             (Some((sent, resource)), None) => Content::Known(sent, resource.clone()),
-            // An unknown cluster gets an empty resource, because Envoy would wait 15 seconds for a
-            // missing one.
+            // Send an empty list for an unknown cluster, because Envoy would otherwise wait for its
+            // endpoints until it times out.
             (None, None) => {
                 let empty = resources::no_endpoints(name);
                 let sent = SentVersion {
@@ -181,7 +181,7 @@ impl Stream {
     }
 }
 
-/// A resource that does not depend on a revision.
+/// Wraps a resource that isn't tied to a revision.
 fn known(resource: Resource) -> Content {
     let sent = SentVersion {
         version: resource.version,

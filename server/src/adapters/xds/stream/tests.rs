@@ -1,4 +1,5 @@
-//! Tests with simulated Envoy and gRPC clients, and with invalid requests.
+//! Tests the stream state machine against simulated Envoy and gRPC clients, and against invalid
+//! requests.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,7 +42,7 @@ fn snapshot(catalog: &Catalog) -> ServiceSnapshot {
     )
 }
 
-/// Sends the current view of the catalog to the stream.
+/// Publishes the catalog's current view to the stream.
 fn publish(caller: &mut Caller, now: Duration, catalog: &Catalog) {
     let services = BTreeSet::from([Catalog::name()]);
     caller.stream.set_registered(services).expect("few");
@@ -51,7 +52,7 @@ fn publish(caller: &mut Caller, now: Duration, catalog: &Catalog) {
         .update_service(now, &Catalog::name(), Some(latest));
 }
 
-/// A client that has received everything about a catalog.
+/// Returns a client that is fully in sync with `catalog`.
 fn synced_client(client_kind: ClientKind, catalog: &Catalog) -> Caller {
     let mut caller = Caller::new(client_kind);
     while caller.send(START) {}
@@ -68,7 +69,7 @@ fn weights(caller: &Caller) -> Vec<(&str, u32)> {
 }
 
 #[test]
-fn change_of_a_cluster_is_confirmed_after_the_cluster_and_its_endpoints() {
+fn cluster_change_requires_cluster_and_endpoint_acks() {
     for client_kind in CLIENT_KINDS {
         let mut catalog = Catalog::with(&[("v1", 2)]);
         let mut caller = synced_client(client_kind, &catalog);
@@ -86,7 +87,7 @@ fn change_of_a_cluster_is_confirmed_after_the_cluster_and_its_endpoints() {
 }
 
 #[test]
-fn stream_keeps_no_old_snapshot_in_memory() {
+fn stream_does_not_pin_old_snapshots() {
     let mut catalog = Catalog::with(&[("v1", 2), ("v2", 1)]);
     for client_kind in CLIENT_KINDS {
         let mut caller = synced_client(client_kind, &catalog);
@@ -96,7 +97,7 @@ fn stream_keeps_no_old_snapshot_in_memory() {
             let latest = Arc::new(snapshot(&catalog));
             old.push(Arc::downgrade(&latest));
             (caller.stream).update_service(START, &Catalog::name(), Some(latest));
-            // The client acknowledges nothing.
+            // Generate responses without acknowledging them.
             while caller.respond(START) {}
         }
         let kept: Vec<bool> = old
@@ -191,7 +192,7 @@ fn cluster_without_instances_is_emptied_after_a_minute() {
 }
 
 #[test]
-fn last_endpoints_are_dropped_at_once_if_an_operator_forbids_their_group() {
+fn forbidding_a_group_bypasses_outage_delay() {
     let decisions: [fn(&mut Catalog); 2] = [
         |catalog| catalog.roll_back("v2"),
         |catalog| {
@@ -215,8 +216,8 @@ fn last_endpoints_are_dropped_at_once_if_an_operator_forbids_their_group() {
     }
 }
 
-/// The bootstrap tells gRPC clients to keep a service that the registry no longer has. Its
-/// instances may be revoked.
+/// The bootstrap config makes gRPC clients ignore resource deletion. A removed service's endpoints
+/// must therefore be cleared explicitly, since its instances may have been revoked.
 #[test]
 fn cluster_of_a_removed_service_is_emptied_after_a_minute() {
     let mut caller = synced_client(ClientKind::Grpc, &Catalog::with(&[("v1", 1)]));
@@ -234,11 +235,11 @@ fn cluster_of_a_removed_service_is_emptied_after_a_minute() {
 }
 
 #[test]
-fn instance_whose_address_was_reused_is_dropped_at_once() {
+fn address_reuse_bypasses_outage_delay() {
     for client_kind in CLIENT_KINDS {
         let mut catalog = Catalog::with(&[("v1", 1)]);
         let mut caller = synced_client(client_kind, &catalog);
-        // Another process of the same service.
+        // Another instance of the same service takes over the address.
         catalog.register("v2", "v2-0", "127.0.0.1:4000", "z1", 100);
         catalog.suspect(&["v1-0"]);
         catalog.declare("v2-0", DeclaredStatus::Draining);
@@ -249,7 +250,7 @@ fn instance_whose_address_was_reused_is_dropped_at_once() {
 }
 
 #[test]
-fn draining_instance_is_kept_until_waiting_calls_are_sent() {
+fn drain_ack_waits_for_queued_requests() {
     let left_when = |sent_at: Option<Duration>| {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
         catalog.set_weights(&[("v1", 10_000)]);
@@ -258,7 +259,8 @@ fn draining_instance_is_kept_until_waiting_calls_are_sent() {
         catalog.set_weights(&[("v2", 10_000)]);
         publish(&mut caller, START, &catalog);
         caller.settle(START);
-        // New calls use the new route in any case.
+        // Waiting requests don't delay the route's ack, since new requests already use the new
+        // route.
         assert_eq!(caller.acked_revision, catalog.view().revision.0);
         catalog.declare("v1-0", DeclaredStatus::Draining);
         publish(&mut caller, START, &catalog);
@@ -273,12 +275,12 @@ fn draining_instance_is_kept_until_waiting_calls_are_sent() {
             }
             let sent_at = sent_at.filter(|at| *at > now);
             let next = caller.stream.due(now).into_iter().chain(sent_at).min();
-            now = next.expect("something to wait for");
+            now = next.expect("a deadline should be pending");
         }
     };
     let soon = Duration::from_millis(400);
     assert_eq!(left_when(Some(soon)), soon);
-    // The wait for a client that hangs is limited.
+    // A stuck client can only delay the ack by `DRAIN_TIME`.
     assert_eq!(left_when(None), DRAIN_TIME);
 }
 
@@ -287,7 +289,7 @@ fn unknown_service_is_reported_and_sent_once_registered() {
     let mut caller = Caller::new(ClientKind::Grpc);
     while caller.send(START) {}
     caller.stream.update_service(START, &Catalog::name(), None);
-    let response = caller.stream.next(START).expect("an answer");
+    let response = caller.stream.next(START).expect("a response");
     assert!(response.resources.is_empty());
     let error = &response.resource_errors[0];
     let name = error
@@ -301,7 +303,7 @@ fn unknown_service_is_reported_and_sent_once_registered() {
 }
 
 #[test]
-fn client_with_view_keeps_it_while_registry_is_new() {
+fn reconnected_client_keeps_its_view_during_warmup() {
     let warmup_until = Duration::from_secs(10);
     let before = Catalog::with(&[("v1", 2), ("v2", 1)]);
     let after = Catalog::with(&[("v2", 1)]);
@@ -333,7 +335,7 @@ fn client_with_view_keeps_it_while_registry_is_new() {
     }
 }
 
-/// A change of the catalog, or an event on the connection.
+/// A catalog change or a connection event.
 #[derive(Clone, Debug)]
 enum Step {
     Weigh(u32, usize, usize),
@@ -358,7 +360,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     vec(step, 1..200)
 }
 
-/// A random sequence of changes, with delayed messages.
+/// A catalog that evolves through randomly generated steps.
 struct Scenario {
     catalog: Catalog,
     instances: Vec<(String, String)>,
@@ -387,7 +389,7 @@ impl Scenario {
         self.instances.push((group, id));
     }
 
-    /// Returns whether the catalog changed.
+    /// Applies a step and returns whether it changed the catalog.
     fn apply(&mut self, step: &Step) -> bool {
         match step {
             Step::Weigh(weight, one, other) => {
@@ -428,7 +430,8 @@ proptest! {
         prop_assert!(!caller.route.is_empty());
         let mut is_first_stream = true;
         for (at, step) in steps.iter().enumerate() {
-            // Only the previous stream knows the earlier clusters.
+            // Only reconnect while the service has usable instances, because a new stream can't
+            // know the old one's retained endpoints.
             if is_first_stream && at >= breaks_at && snapshot(&scenario.catalog).is_callable {
                 is_first_stream = false;
                 caller.reconnect(Stream::default());
@@ -458,7 +461,7 @@ proptest! {
     }
 
     #[test]
-    fn random_requests_are_answered_or_refused(
+    fn arbitrary_requests_are_handled_or_rejected(
         requests in vec((request(), corruption()), 0..60),
         update_mask in any::<u64>(),
     ) {
@@ -485,12 +488,12 @@ proptest! {
     }
 }
 
-/// Random changes to the bytes of a request.
+/// Generates random byte mutations for a request.
 fn corruption() -> impl Strategy<Value = Vec<(Index, u8)>> {
     prop_oneof![3 => Just(Vec::new()), 1 => vec(any::<(Index, u8)>(), 1..4)]
 }
 
-/// The damaged request, if it can be decoded.
+/// Applies mutations to a request, returning `None` if the result no longer decodes.
 fn corrupt(request: &DiscoveryRequest, corruption: &[(Index, u8)]) -> Option<DiscoveryRequest> {
     let mut bytes = request.encode_to_vec();
     for (at, byte) in corruption {

@@ -1,4 +1,4 @@
-//! One stream of a source.
+//! The server side of a `Sources.Sync` stream.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use crate::instances::sources::writer::{SourceWriter, close_status};
 
 const PROBLEM_BYTES_MAX: usize = 512;
 
-/// What a source must know about a service.
+/// The service state last sent to the source, used to detect changes.
 #[derive(PartialEq)]
 struct SentState {
     route_revision: Revision,
-    /// The namespaces of this source in which the service is allowed.
+    /// The source's namespaces that may register the service.
     namespaces: Vec<String>,
     /// The groups that are being torn down.
     retiring_groups: Vec<String>,
@@ -37,12 +37,12 @@ pub(super) struct Session {
     components: Components,
     client: Arc<ClientConnection>,
     requests: Streaming<SyncRequest>,
-    /// `None` before `open`.
+    /// `None` until the source sends `open`.
     key: Option<StreamKey>,
     responses: VecDeque<Response>,
-    /// What was sent last about each service.
+    /// The state last sent for each service.
     known: BTreeMap<ServiceName, SentState>,
-    /// The revision of the registry at which `known` was compared.
+    /// The registry revision at which `known` was last refreshed.
     known_revision: Revision,
 }
 
@@ -71,15 +71,15 @@ impl Session {
         }
     }
 
-    /// The next response. `None` when the source has ended the stream.
+    /// Returns the next response, or `None` once the source closes the stream.
     pub(super) async fn next(&mut self) -> Result<Option<SyncResponse>, Status> {
         while self.responses.is_empty() {
             let request = tokio::select! {
                 () = self.components.cluster.stop.cancelled() => {
-                    return Err(Status::unavailable("this replica stops; use another one"));
+                    return Err(Status::unavailable("replica is shutting down; try another replica"));
                 }
                 () = self.client.shutdown.cancelled() => {
-                    return Err(Status::unavailable("connect again, with the newest certificate"));
+                    return Err(Status::unavailable("connection is closing; reconnect with the latest certificate"));
                 }
                 request = self.requests.message() => request?,
             };
@@ -135,7 +135,7 @@ impl Session {
             }
             Some(Request::Open(_)) | None => {
                 let rule =
-                    "a request after `open` must have `heartbeat`, `instances` or `services`";
+                    "expected `heartbeat`, `instances` or `services` after `open`";
                 return Err(Status::invalid_argument(rule));
             }
         };
@@ -171,8 +171,10 @@ impl Session {
         Response::State(SyncState { active, cluster_id })
     }
 
-    /// Adds a response for each service whose [`KnownService`] has changed. This includes the
-    /// services of other sources. Otherwise a refused Pod could claim one after a loss of data.
+    /// Queues a [`KnownService`] for each service that has changed.
+    ///
+    /// Other sources' services are included, so that a previously rejected Pod can't claim one if
+    /// the registry loses its data.
     fn send_known_services(&mut self, source: &SourceName) {
         let registry = self.components.cluster.raft.registry();
         let revision = registry.applied().revision();

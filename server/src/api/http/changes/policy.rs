@@ -1,4 +1,4 @@
-//! The body of a change of the policy. It has the JSON of a policy, with all fields optional.
+//! The request body for a policy change, which is a policy with every field optional.
 
 use serde::Deserialize;
 use trimtab_proto::v1::{self, OutlierPolicy, RoutePolicy};
@@ -44,7 +44,7 @@ struct Outliers {
 }
 
 impl Policy {
-    /// `current`, with the settings that are set here.
+    /// Returns `current` with this request's settings applied.
     pub(super) fn apply_to(&self, current: RoutePolicy) -> RoutePolicy {
         let new = &self.outliers;
         let old = current.outliers.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The standard process metrics of Prometheus clients, as far as this system has them.
+//! The standard Prometheus process metrics, where the platform supports them.
 
 use std::fs;
 use std::time::{Duration, SystemTime};
@@ -13,7 +13,8 @@ pub(super) fn register(registry: &mut Registry, uptime: Duration) {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let started = now.saturating_sub(uptime).as_secs_f64().round();
     let resident = read_size("/proc/self/status".as_ref(), "VmRSS:");
-    // Linux 6.2 and later have the number here. To list 100,000 files would take too long.
+    // Since Linux 6.2, this directory's size is the number of open file descriptors. Listing
+    // 100,000 entries would be too slow.
     let open = fs::metadata("/proc/self/fd")
         .ok()
         .map(|directory| directory.len());
@@ -21,17 +22,17 @@ pub(super) fn register(registry: &mut Registry, uptime: Duration) {
     for (name, help, value) in [
         (
             "start_time_seconds",
-            "Start of the replica, in seconds since 1970",
+            "Start time of the process since the Unix epoch in seconds",
             Some(started),
         ),
         (
             "resident_memory_bytes",
-            "Resident memory",
+            "Resident memory size in bytes",
             resident.map(|bytes| bytes as f64),
         ),
         (
             "open_fds",
-            "Open files and sockets",
+            "Number of open file descriptors",
             open.filter(|open| *open > 0).map(|open| open as f64),
         ),
     ] {
@@ -48,10 +49,10 @@ pub(super) fn register(registry: &mut Registry, uptime: Duration) {
 
         let used = clock_gettime(ClockId::ProcessCPUTime);
         let seconds = used.tv_sec as f64 + used.tv_nsec as f64 / 1e9;
-        let help = "Processor time in user and system mode";
+        let help = "Total user and system CPU time in seconds";
         registry.register("cpu_seconds", help, ConstCounter::new(seconds));
         if let Some(limit) = getrlimit(Resource::Nofile).current {
-            let help = "Maximum number of open files and sockets";
+            let help = "Maximum number of open file descriptors";
             registry.register("max_fds", help, ConstGauge::new(limit as f64));
         }
     }

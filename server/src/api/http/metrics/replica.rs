@@ -1,4 +1,4 @@
-//! The metrics of the replica itself.
+//! Replica-level metrics.
 
 use std::sync::atomic::Ordering;
 
@@ -39,28 +39,28 @@ pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
             .get_or_create(&[("kind", kind), ("severity", severity)])
             .inc();
     }
-    let help = "Alarms about the registry that this replica knows";
+    let help = "Number of firing registry alarms known to this replica";
     registry.register("alarms", help, firing);
 
     let build = Family::<Label, Gauge>::default();
     build
         .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
         .set(1);
-    registry.register("build_info", "The release of the replica", build);
+    registry.register("build_info", "Always 1, labeled with the replica's version", build);
 
-    let help = "Time to write and sync a record of the log";
+    let help = "Time to write and fsync a Raft log record";
     registry.register(
         "disk_sync_duration_seconds",
         help,
         components.cluster.raft.sync_times().histogram(),
     );
-    let help = "Time from a proposal of this replica until it is applied here";
+    let help = "Time from proposing a change to applying it on this replica";
     registry.register(
         "commit_duration_seconds",
         help,
         components.cluster.raft.commit_seconds(),
     );
-    let help = "Instances that were removed because they sent no keepalives";
+    let help = "Instances removed because their lease expired";
     let expired = ConstCounter::new(components.monitor.timeline.expired_leases());
     registry.register("expired_leases", help, expired);
 }
@@ -72,37 +72,38 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
         .iter()
         .map(|mass_expiry| u64::from(mass_expiry.delayed));
     for (name, help, value) in [
-        ("is_leader", "1 on the leader", u64::from(is_leader)),
+        ("is_leader", "Whether this replica is the leader", u64::from(is_leader)),
         (
             "caught_up",
-            "1 after the replica has caught up since its start",
+            "Whether this replica has caught up since it started",
             status.caught_up.into(),
         ),
         (
             "halted",
-            "1 while its disk fails or is full, and it takes no part in Raft",
+            "Whether this replica has stopped participating in Raft because its disk is failing \
+             or full",
             (!status.halted.is_empty()).into(),
         ),
         (
             "raft_term",
-            "Raft term, which increases with each election",
+            "Current Raft term, which increases with each election",
             status.term,
         ),
         (
             "raft_commit_index",
-            "Last committed log position",
+            "Index of the last committed log entry",
             status.commit_index,
         ),
         (
             "raft_applied_index",
-            "Last applied log position: the newest revision that it serves",
+            "Index of the last applied log entry, which is the latest revision this replica serves",
             status.applied_index,
         ),
-        ("services", "Services registered", status.services.into()),
-        ("instances", "Instances registered", status.instances.into()),
+        ("services", "Number of registered services", status.services.into()),
+        ("instances", "Number of registered instances", status.instances.into()),
         (
             "suspect_instances",
-            "Instances that stopped their keepalives and are not removed yet",
+            "Instances that have stopped sending keepalives but have not been removed yet",
             status.suspect,
         ),
         (
@@ -112,12 +113,12 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
         ),
         (
             "keepalive_streams",
-            "Processes that send keepalives to this replica",
+            "Open keepalive streams on this replica",
             status.keepalive_streams.into(),
         ),
         (
             "connections",
-            "Open connections of callers, instances and other replicas",
+            "Open connections from callers, instances and other replicas",
             status.connections,
         ),
         (
@@ -132,7 +133,7 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
         ),
         (
             "plaintext_enabled",
-            "1 if other machines can connect without TLS, and then have all rights",
+            "Whether remote clients can connect without TLS, which grants them every permission",
             status.accepts_plaintext.into(),
         ),
     ] {
@@ -140,7 +141,7 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
     }
 
     if let Some(free) = status.disk_free_bytes {
-        let help = "Free space on the disk with the data";
+        let help = "Free space on the data directory's disk";
         registry.register("disk_free_bytes", help, gauge(free));
     }
 
@@ -154,7 +155,7 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
                 .get_or_create(&[("certificate", owner)])
                 .set(signed(at));
         }
-        let help = "When the certificate of the replica and its CA end, in seconds since 1970";
+        let help = "Expiration time of the replica and CA certificates, in Unix seconds";
         registry.register(
             "certificate_expiration_timestamp_seconds",
             help,
@@ -163,7 +164,8 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
 
         let clients = certificates.clients.iter();
         let connections = clients.map(|client| u64::from(client.connections)).sum();
-        let help = "Connections of clients whose certificate ends soon, and identities that are refused because it has expired";
+        let help = "Connections whose client certificate expires soon, plus identities rejected for an \
+             expired certificate";
         registry.register("expiring_client_certificates", help, gauge(connections));
     }
 }
@@ -171,11 +173,11 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
 fn register_clients(registry: &mut Registry, metrics: &Metrics) {
     let components = &metrics.components;
     let caller_stats = components.callers.connected.caller_stats();
-    let help = "xDS callers that rejected the last response and use an older one";
+    let help = "xDS callers that rejected the last response and are using an older one";
     registry.register("xds_nacking_callers", help, gauge(caller_stats.nacking));
 
     let callers = Family::<Label, Gauge>::default();
-    // A protocol without callers has the value 0, so that queries always find its series.
+    // Export 0 for protocols with no callers, so that their series always exist.
     for protocol in ["trimtab", "xds", "dns", "eureka"] {
         let count = caller_stats
             .by_protocol
@@ -188,14 +190,14 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
     let help = "Connected callers by protocol; all DNS resolvers count as one";
     registry.register("callers", help, callers);
 
-    let help = "Responses that xDS callers rejected";
+    let help = "Responses rejected by xDS callers";
     registry.register("xds_nacks", help, ConstCounter::new(caller_stats.nacks));
     registry.register(
         "dns_responses",
-        "Answers by DNS",
+        "DNS responses sent",
         components.callers.dns_responses.clone(),
     );
-    let help = "Requests that the replica refused, and connections that it closed";
+    let help = "Requests rejected and connections closed by this replica";
     registry.register(
         "rejections",
         help,
@@ -209,7 +211,7 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
     ] {
         dropped.get_or_create(&[("output", output)]).inc_by(count);
     }
-    let help = "Lines that were not written to the log or the audit file";
+    let help = "Lines dropped from the log or audit file";
     registry.register("dropped_lines", help, dropped);
 
     let failures = components
@@ -217,7 +219,7 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
         .webhook
         .as_ref()
         .map(|sender| sender.failures.clone());
-    let help = "Requests to the webhook that have failed";
+    let help = "Failed webhook requests";
     registry.register("webhook_failures", help, failures.unwrap_or_default());
     metrics.components.net.admission.requests.register(registry);
 }

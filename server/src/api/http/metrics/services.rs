@@ -1,7 +1,7 @@
-//! Metrics by service and group.
+//! Per-service and per-group metrics.
 //!
-//! Counters have the calls that were reported to this replica, so queries add them up. Gauges
-//! describe the whole cluster at the last status, so queries take their maximum.
+//! Counters only cover traffic reported to this replica, so aggregate them across replicas with
+//! `sum`. Gauges describe the whole cluster as of the last status collection, so use `max`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -22,77 +22,75 @@ use crate::api::Components;
 use crate::api::http::metrics::label;
 use crate::monitor::overview::RegistryStatus;
 
-/// Maximum number of services with metrics, because each adds up to 75 series.
+/// Maximum services to export. This limits cardinality, since each adds up to 75 series.
 const SERVICES_MAX: usize = 1_000;
 
-/// Number of latency buckets of a report that are merged into one bucket of the histogram. Each
-/// bucket of the histogram is a series, so all of them would be too many.
+/// How many reported latency buckets are merged into each histogram bucket, to limit cardinality.
 const BUCKETS_MERGED: usize = 4;
 
 /// The index in `BOUNDS_US` of the histogram's first upper bound, which is 150 microseconds.
 const FIRST_BOUND: usize = 2;
 
-/// The group name under which the calls that found no instance are counted.
+/// The group name used for requests that found no instance.
 const NO_GROUP: &str = "";
 
 type Labels = Vec<(&'static str, String)>;
 
-/// The reported calls, by the names of the service and the group.
+/// Reported request totals, keyed by service and group name.
 struct RequestsByGroup<'a>(HashMap<(&'a str, &'a str), &'a RequestTotals>);
 
-/// The labels of one group, and the calls to that group.
+/// One group's labels and request totals.
 struct GroupRequests {
     labels: Labels,
     totals: RequestTotals,
 }
 
-/// Decides which services keep their metrics if there are more than [`SERVICES_MAX`]. The fields
-/// are compared in order, and the greater value is kept.
+/// Ranks services when there are more than [`SERVICES_MAX`]. Fields are compared in order, and the
+/// highest-ranked services are exported.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 struct Priority {
     has_alarms: bool,
     has_rollout: bool,
     has_requests: bool,
-    /// Callers count even without recent calls. Otherwise the series of a service that is rarely
-    /// called would disappear between its calls.
+    /// Keeps a low-traffic service's series from disappearing between requests.
     has_callers: bool,
 }
 
-/// The name of a metric, its help text, and how to read its value.
+/// A metric's name, help text and accessor.
 type Definition<T, V> = (&'static str, &'static str, fn(&T) -> V);
 
 const COUNTERS: [Definition<RequestTotals, u64>; 7] = [
     (
         "group_requests",
-        "Calls that followed the weights",
+        "Requests routed by weight",
         |totals| totals.requests,
     ),
     (
         "group_failed_requests",
-        "Calls that followed the weights and failed",
+        "Failed requests routed by weight",
         |totals| totals.errors,
     ),
     (
         "group_client_errors",
-        "Calls that got a response such as 404, if callers report that apart",
+        "Requests that returned a client error such as 404, if callers report these separately",
         |totals| totals.client_errors,
     ),
-    ("group_redirects", "Calls that got a redirect", |totals| {
+    ("group_redirects", "Requests that returned a redirect", |totals| {
         totals.redirects
     }),
     (
         "group_canceled_requests",
-        "Calls that their callers gave up early. They are not among the calls",
+        "Requests canceled early by the caller, which are excluded from the request total",
         |totals| totals.cancelled,
     ),
     (
         "group_retried_requests",
-        "Failed attempts that the client crate has retried",
+        "Failed attempts retried by the client crate",
         |totals| totals.retried,
     ),
     (
         "group_unreachable_requests",
-        "Calls for the group whose caller could use none of its instances",
+        "Requests intended for the group when the caller could not use any of its instances",
         |totals| totals.unreachable,
     ),
 ];
@@ -100,12 +98,12 @@ const COUNTERS: [Definition<RequestTotals, u64>; 7] = [
 const DIRECT_COUNTERS: [Definition<RequestTotals, u64>; 2] = [
     (
         "group_direct_requests",
-        "Calls by rule or by name",
+        "Requests routed by rule or group name",
         |totals| totals.requests,
     ),
     (
         "group_direct_failed_requests",
-        "Calls by rule or by name that failed",
+        "Failed requests routed by rule or group name",
         |totals| totals.errors,
     ),
 ];
@@ -116,7 +114,7 @@ const GAUGES: [Definition<DescribeResponse, u32>; 2] = [
     }),
     (
         "service_lagging_callers",
-        "Callers that use an older route",
+        "Callers still using an older route",
         |service| service.callers.saturating_sub(service.callers_confirmed),
     ),
 ];
@@ -143,7 +141,7 @@ impl ServiceMetrics {
                 f64::from(group.intended_basis_points) / f64::from(WHOLE),
             )
         });
-        let help = "The weight of the group, from 0 to 1";
+        let help = "The group's weight, from 0 to 1";
         gauges(encoder, "group_weight_ratio", help, shares)?;
 
         let mut instances = Vec::new();
@@ -176,7 +174,7 @@ impl ServiceMetrics {
             let at = stored.history().map(|change| change.at).max()?;
             Some((service_labels(service), at.as_secs_f64()))
         });
-        let help = "The last change of the route, in seconds since 1970";
+        let help = "Time of the last route change, in Unix seconds";
         gauges(
             encoder,
             "service_last_change_timestamp_seconds",
@@ -210,7 +208,7 @@ impl ServiceMetrics {
             let requests = weighted.get(&service.service, NO_GROUP).requests;
             (service_labels(service), requests)
         });
-        let help = "Calls that failed because they found no instance";
+        let help = "Requests that failed because no instance was available";
         counters(encoder, "service_no_instance_requests", help, no_instance)?;
 
         encode_latencies(encoder, &weighted_requests)
@@ -221,7 +219,7 @@ impl Collector for ServiceMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let (services, omitted) = select_services(&self.status.services);
 
-        let help = "Services that have no metrics, because there are too many";
+        let help = "Services omitted from metrics because the service limit was exceeded";
         gauges(
             &mut encoder,
             "omitted_services",
@@ -229,7 +227,7 @@ impl Collector for ServiceMetrics {
             [(Vec::new(), omitted as f64)],
         )?;
 
-        let help = "When the gauges of services and groups were collected, in seconds since 1970";
+        let help = "Time the service and group gauges were last collected, in Unix seconds";
         let collected_at = [(Vec::new(), self.status.at.as_secs_f64())];
         gauges(&mut encoder, "status_timestamp_seconds", help, collected_at)?;
 
@@ -259,7 +257,7 @@ impl<'a> RequestsByGroup<'a> {
         let mut by_group = HashMap::new();
         for service in services {
             for row in rows(service) {
-                // The row of an instance or an identity has only a part of its group's calls.
+                // Skip per-instance and per-identity rows, which are subsets of the group's row.
                 let is_whole_group = row.instance_id.is_empty() && row.identity.is_empty();
                 if is_whole_group && let Some(totals) = &row.totals {
                     by_group.insert((&*service.service, &*row.group), totals);
@@ -269,8 +267,8 @@ impl<'a> RequestsByGroup<'a> {
         RequestsByGroup(by_group)
     }
 
-    /// The calls to a group. A group without reports gets zeros, because Prometheus misses the
-    /// first increase of a counter that it has not seen at 0.
+    /// Returns a group's totals, defaulting to zero because Prometheus misses a counter's first
+    /// increase unless it has already seen the series at 0.
     fn get(&self, service: &str, group: &str) -> RequestTotals {
         match self.0.get(&(service, group)) {
             Some(&totals) => totals.clone(),
@@ -278,7 +276,7 @@ impl<'a> RequestsByGroup<'a> {
         }
     }
 
-    /// The labels and the calls of each group of `services`.
+    /// Returns the labels and totals for every group in `services`.
     fn with_labels(&self, services: &[&DescribeResponse]) -> Vec<GroupRequests> {
         groups(services)
             .map(|(service, group)| GroupRequests {
@@ -289,7 +287,7 @@ impl<'a> RequestsByGroup<'a> {
     }
 }
 
-/// Encodes each of the defined counters, with one series for each group.
+/// Encodes each counter in `definitions`, with one series per group.
 fn encode_group_counters(
     encoder: &mut DescriptorEncoder<'_>,
     definitions: &[Definition<RequestTotals, u64>],
@@ -310,7 +308,7 @@ fn encode_latencies(
     requests: &[GroupRequests],
 ) -> fmt::Result {
     let name = "group_request_duration_seconds";
-    let help = "Time until the response headers of successful calls, if callers report it";
+    let help = "Time to response headers for successful requests, if callers report it";
     let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
 
     for GroupRequests { labels, totals } in requests {
@@ -368,14 +366,15 @@ fn encode_alarms_and_rollouts(
         }
     }
 
-    gauges(encoder, "service_alarms", "Alarms of the service", alarms)?;
-    let help = "1 for the state of the newest rollout, until the route changes after its end";
+    gauges(encoder, "service_alarms", "Number of alarms firing for the service", alarms)?;
+    let help = "Always 1, labeled with the latest rollout's state. A finished rollout is reported until \
+         the next route change";
     gauges(encoder, "rollout_state", help, states)?;
-    let help = "The evidence against the canary, up to a minute old. At 1 it is rolled back";
+    let help = "Evidence against the canary, where 1 triggers a rollback. May be up to a minute old";
     gauges(encoder, "rollout_evidence_ratio", help, evidence)
 }
 
-/// Returns the services that get metrics, and how many others exceed [`SERVICES_MAX`].
+/// Returns the services to export, and how many were omitted because of [`SERVICES_MAX`].
 fn select_services(all: &[DescribeResponse]) -> (Vec<&DescribeResponse>, usize) {
     let mut services: Vec<_> = all
         .iter()
@@ -383,13 +382,12 @@ fn select_services(all: &[DescribeResponse]) -> (Vec<&DescribeResponse>, usize) 
         .collect();
     let omitted = services.len().saturating_sub(SERVICES_MAX);
 
-    // The most important services come first, because those beyond the limit get no metrics.
     services.sort_by_key(|service| Reverse(Priority::new(service)));
     services.truncate(SERVICES_MAX);
     (services, omitted)
 }
 
-/// Each visible group of `services`, with the service that it belongs to.
+/// Iterates over the visible groups in `services`, each paired with its service.
 fn groups<'a>(
     services: &[&'a DescribeResponse],
 ) -> impl Iterator<Item = (&'a DescribeResponse, &'a GroupStatus)> {
@@ -410,11 +408,10 @@ fn group_labels(service: &DescribeResponse, group: &GroupStatus) -> Labels {
     ]
 }
 
-/// Merges the latency buckets of a report into the buckets of the histogram. Returns the upper
-/// bound in seconds and the count of each merged bucket.
+/// Merges reported latency buckets into coarser histogram buckets, returning each one's upper bound
+/// in seconds and its count.
 fn merge_buckets(counts: &[u64]) -> Vec<(f64, u64)> {
-    // The range goes one step past the last bound. That step gives the bucket without an upper
-    // bound, which takes the remaining counts.
+    // Go one step past the last bound to produce the `+Inf` bucket.
     let end = BOUNDS_US.len() + BUCKETS_MERGED;
 
     let mut buckets = Vec::new();

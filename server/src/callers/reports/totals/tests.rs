@@ -1,4 +1,4 @@
-//! Tests of the totals of reports.
+//! Tests for load report aggregation.
 
 use rand::{RngExt as _, SeedableRng as _};
 use trimtab_load::poll::Poll;
@@ -51,7 +51,7 @@ fn recent(reports: &Reports, now: u64) -> ServiceLoad {
 }
 
 #[test]
-fn load_is_counted_for_ten_seconds_and_its_last_call_remembered_for_longer() {
+fn last_request_age_outlives_the_ten_second_window() {
     let reports = Reports::default();
     reports.report(at(100), None, [(subject(v1()), requests(10, 1, 500))]);
     reports.report(at(105), None, [(subject(v1()), requests(5, 0, 100))]);
@@ -87,7 +87,7 @@ fn identities_that_report_most_errors_are_remembered() {
 }
 
 #[test]
-fn calls_of_an_identity_are_forgotten_with_the_group() {
+fn identity_totals_are_dropped_with_the_group() {
     let reports = Reports::default();
     let loads = [v1(), None].map(|called| (subject(called), requests(5, 5, 0)));
     reports.report(at(100), Some("web"), loads);
@@ -97,7 +97,7 @@ fn calls_of_an_identity_are_forgotten_with_the_group() {
 }
 
 #[test]
-fn calls_by_name_and_faults_of_instances_have_totals_of_their_own() {
+fn by_name_and_instance_totals_are_tracked_separately() {
     let reports = Reports::default();
     let by_name = Subject {
         is_by_name: true,
@@ -154,7 +154,7 @@ fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method
             random.random_range(0..700),
             Some(random.random_range(0..20)),
         );
-        // The methods begin during the scan. Then each has a call in 20 seconds.
+        // The real methods first appear mid-scan, then each gets one request every 20 seconds.
         if (1_000..1_100).contains(&number) || (number > 1_000 && number % 101 == 0) {
             report(second, format!("GET /real{}", number % 10), 0, None);
         }
@@ -181,7 +181,7 @@ fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method
 }
 
 #[test]
-fn charts_have_calls_without_an_instance_and_by_rule_and_no_retries() {
+fn history_includes_unrouted_and_rule_traffic_but_not_retries() {
     let (reports, mut history) = (
         Reports::default(),
         trimtab_load::history::History::default(),
@@ -219,7 +219,7 @@ fn charts_have_calls_without_an_instance_and_by_rule_and_no_retries() {
 }
 
 #[test]
-fn report_without_calls_does_not_look_like_a_call() {
+fn empty_report_does_not_set_last_request_age() {
     let reports = Reports::default();
     reports.report(at(1), None, [(subject(v1()), Load::default())]);
     assert_eq!(recent(&reports, 1).groups[&v1()].last_request_age, None);

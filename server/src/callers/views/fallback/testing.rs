@@ -1,4 +1,4 @@
-//! A service for tests, created by the same commands as in production.
+//! A test fixture that builds a service by applying real registry commands.
 
 use std::time::Duration;
 
@@ -19,16 +19,16 @@ use trimtab_registry::view::ServiceView;
 
 const TERM: u64 = 1;
 
-/// The service `catalog` and its registry.
+/// A registry containing a single service, `catalog`.
 #[derive(Default)]
 pub(crate) struct Catalog {
     pub(crate) registry: Registry,
 }
 
 impl Catalog {
-    /// Registers `GROUP-0`, `GROUP-1` and so on for each group. The instances are READY, at
-    /// 127.0.0.1 with ports from
-    /// 4000. The first group has all of the weight.
+    /// Registers READY instances named `GROUP-0`, `GROUP-1` and so on for each group.
+    ///
+    /// Addresses count up from `127.0.0.1:4000`. The first group receives all traffic.
     pub(crate) fn with(groups: &[(&str, u16)]) -> Catalog {
         let mut catalog = Catalog::default();
         for (group, count) in groups {
@@ -87,11 +87,11 @@ impl Catalog {
         }))
     }
 
-    /// Weights in basis points.
+    /// Sets the weights, in basis points.
     pub(crate) fn set_weights(&mut self, weights: &[(&str, u32)]) {
         let group = |name: &str| GroupName::parse(name).expect("a name");
         let weights = weights.iter().map(|(name, weight)| (group(name), *weight));
-        let weights = Weights::new(weights).expect("the whole");
+        let weights = Weights::new(weights).expect("weights sum to 100%");
         self.shift(Target::Weights(weights), None);
     }
 
@@ -193,7 +193,7 @@ impl Catalog {
             term: TERM,
         };
         let applied = self.registry.apply(position, command);
-        applied.outcome.expect("nothing against it");
+        applied.outcome.expect("command is accepted");
         applied.events
     }
 }
@@ -207,7 +207,7 @@ fn change() -> Change {
     }
 }
 
-/// A READY instance without TLS.
+/// Returns the spec for a READY plaintext instance.
 pub(crate) fn spec(
     group: &str,
     id: &str,

@@ -1,4 +1,4 @@
-//! Tests of which groups carry the calls when instances are missing.
+//! Tests for fallback when instances are unavailable.
 
 use trimtab_registry::destination::Level;
 use trimtab_registry::instance::DeclaredStatus;
@@ -8,7 +8,7 @@ use trimtab_registry::view::ServiceView;
 use super::Coverage;
 use super::testing::Catalog;
 
-/// The level, and the groups that carry calls: `v1=9000:2` has the weight 9000 and 2 instances.
+/// Returns the level and the groups receiving traffic, formatted as `group=weight:instances`.
 fn serving_groups(view: &ServiceView) -> (Level, String) {
     let coverage = Coverage::new(view);
     let groups = coverage.groups.iter().filter(|group| group.weight > 0);
@@ -53,7 +53,7 @@ fn share_of_a_group_without_ready_instances_goes_to_the_others() {
 }
 
 #[test]
-fn standby_groups_come_before_dark_ones_unless_the_policy_forbids_these() {
+fn falls_back_to_standby_then_dark_if_policy_allows() {
     let mut catalog = Catalog::with(&[("v1", 2), ("v2", 3), ("v3", 1)]);
     catalog.set_weights(&[("v2", 10_000)]);
     for id in ["v2-0", "v2-1", "v2-2"] {
@@ -78,7 +78,7 @@ fn standby_groups_come_before_dark_ones_unless_the_policy_forbids_these() {
 }
 
 #[test]
-fn dark_groups_share_calls_by_ready_capacity() {
+fn dark_groups_split_traffic_by_ready_capacity() {
     let mut catalog = Catalog::with(&[("v1", 1), ("v2", 3), ("v3", 2), ("v4", 1)]);
     catalog.deregister("v1-0");
     catalog.suspect(&["v3-0"]);
@@ -90,7 +90,7 @@ fn dark_groups_share_calls_by_ready_capacity() {
 }
 
 #[test]
-fn release_keeps_its_calls_when_at_least_three_instances_are_suspect_at_once() {
+fn release_keeps_traffic_when_three_instances_are_suspect() {
     for (instances, carrying) in [(2, "v2=300:3"), (3, "v1=10000:3")] {
         let mut catalog = Catalog::with(&[("v1", instances), ("v2", 3)]);
         let ids: Vec<String> = (0..instances)
@@ -114,7 +114,7 @@ fn group_being_torn_down_is_used_last() {
 }
 
 #[test]
-fn suspects_are_called_when_too_many_are_suspected() {
+fn suspects_receive_traffic_below_the_panic_threshold() {
     let mut catalog = Catalog::with(&[("v1", 4)]);
     catalog.suspect(&["v1-0", "v1-1"]);
     assert_eq!(

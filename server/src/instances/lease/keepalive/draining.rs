@@ -1,4 +1,4 @@
-//! Groups that are torn down while calls are in flight: their instances do not retire yet (pure).
+//! Defers a torn-down group's retirement while it has requests in flight (pure).
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -7,16 +7,16 @@ use tokio::time::Instant;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::{GroupName, ServiceName};
 
-/// A group, with the service that it belongs to.
+/// A group name qualified by its service.
 pub(super) type GroupKey = (ServiceName, GroupName);
 
-/// The groups whose instances stay for calls in flight.
+/// Groups that are waiting for in-flight requests to complete.
 #[derive(Debug, Default)]
 pub(super) struct DrainingGroups(BTreeMap<GroupKey, Drain>);
 
 #[derive(Debug)]
 struct Drain {
-    /// When this replica first knew of the teardown.
+    /// When this replica first observed the teardown.
     since: Instant,
     timeout: Duration,
     leases: HashSet<LeaseKey>,
@@ -30,7 +30,7 @@ impl Drain {
 }
 
 impl DrainingGroups {
-    /// Starts to drain a group, or changes the time limit of a drain that has begun.
+    /// Starts draining a group, or updates the timeout if it is already draining.
     pub(super) fn begin(
         &mut self,
         now: Instant,
@@ -50,20 +50,19 @@ impl DrainingGroups {
         self.0.insert(group, drain);
     }
 
-    /// Ends the drain of a group. Returns the leases of its instances, which have to retire now.
+    /// Finishes draining a group and returns the leases that must now retire.
     pub(super) fn end(&mut self, group: &GroupKey) -> HashSet<LeaseKey> {
         let drain = self.0.remove(group);
         drain.map(|drain| drain.leases).unwrap_or_default()
     }
 
-    /// Removes an instance. Removes its group if no other instance is left.
+    /// Forgets a lease, along with its group if it was the last one.
     pub(super) fn lease_ended(&mut self, key: &LeaseKey) {
         self.0
             .retain(|_, drain| !drain.leases.remove(key) || !drain.leases.is_empty());
     }
 
-    /// Remaining time in which the instances of a group may stay; `None` if the group does not
-    /// drain.
+    /// Returns the time until `group`'s drain times out, or `None` if it isn't draining.
     pub(super) fn remaining(&self, now: Instant, group: &GroupKey) -> Option<Duration> {
         self.0.get(group).map(|drain| drain.remaining(now))
     }
@@ -99,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_teardown_changes_the_time_and_not_its_beginning() {
+    fn repeated_teardown_updates_timeout_but_not_start_time() {
         let (mut draining, began) = (DrainingGroups::default(), Instant::now());
         let at = |seconds| began + Duration::from_secs(seconds);
         let leases = HashSet::from([lease("a")]);

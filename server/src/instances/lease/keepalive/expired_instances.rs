@@ -1,5 +1,7 @@
-//! Instances that were removed because their keepalives stopped (pure). They may register again
-//! with an expired certificate: their machine may have been paused, or its network cut.
+//! Remembers instances whose leases expired (pure).
+//!
+//! These instances may only have been paused or partitioned, so they are allowed to re-register
+//! with an expired certificate.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -10,11 +12,11 @@ use trimtab_registry::event::{Event, InstanceChangeKind};
 use trimtab_registry::instance::{Capacity, Instance, Metadata, Ttl};
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 
-/// Minimum number of removed instances that are remembered. The maximum is twice this, plus those
-/// of one command.
+/// Number of entries at which the generations rotate. Between one and roughly two generations are
+/// remembered at any time.
 const GENERATION_SIZE: usize = 20_000;
 
-/// What an instance keeps when it registers again.
+/// The attributes that stay the same when an instance re-registers.
 #[derive(Debug, Hash, PartialEq)]
 pub struct RegistrationKey<'a> {
     service: &'a ServiceName,
@@ -28,7 +30,8 @@ pub struct RegistrationKey<'a> {
     tls_identity: Option<&'a TlsIdentity>,
 }
 
-/// Keeps hashes with a secret key, because the metadata of an instance can have 4 KiB.
+/// Recently expired instances, stored as keyed hashes because metadata can be up to 4 KiB per
+/// instance.
 #[derive(Debug, Default)]
 pub(super) struct ExpiredInstances {
     hasher: RandomState,
@@ -51,7 +54,7 @@ impl<'a> RegistrationKey<'a> {
         }
     }
 
-    /// Describes the instance that a request would register.
+    /// Returns the key of the instance that `request` would register.
     pub fn from_request(request: &'a Register, id: &'a InstanceId, address: &'a Address) -> Self {
         Self {
             service: &request.service,

@@ -1,4 +1,4 @@
-//! Finds instance ids that are registered repeatedly: two processes may use the same id (pure).
+//! Detects repeated registrations of an instance ID, a sign that two processes share it (pure).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,23 +12,22 @@ use trimtab_registry::timestamp::Timestamp;
 /// How long a takeover is remembered.
 const RETENTION: Duration = Duration::from_secs(60);
 
-/// Minimum number of takeovers within [`RETENTION`] to report an id. Several processes use
-/// such an id, or its process restarts repeatedly.
+/// Number of takeovers within [`RETENTION`] that indicates a shared ID or a crash loop.
 const CONFLICT_THRESHOLD: usize = 3;
 
-/// Maximum number of takeovers that are remembered.
+/// Maximum number of takeovers to remember.
 const ENTRIES_MAX: usize = 10_000;
 
-/// Registrations that replaced an instance with the same id; the oldest first.
+/// Registrations that replaced an instance with the same ID, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Takeovers(VecDeque<(Instant, LeaseKey)>);
 
 impl Takeovers {
-    /// Finds takeovers in applied events. A registration that takes over an id ends the old lease
-    /// just before its own lease begins.
+    /// Records the takeovers in `events`. A takeover appears as `LeaseEnded` immediately followed
+    /// by `LeaseGranted` for the same ID.
     pub(super) fn applied(&mut self, now: Instant, wall_time: Timestamp, events: &[Event]) {
-        // A replica that starts applies old registrations again. They would look like recent
-        // takeovers, so the events before the last old change are skipped.
+        // Skip old registrations that are replayed on startup, which would otherwise look like
+        // recent takeovers.
         let is_old = |event: &Event| match event {
             Event::InstancesChanged(change) => {
                 wall_time.saturating_duration_since(change.at) > RETENTION
@@ -56,7 +55,8 @@ impl Takeovers {
         }
     }
 
-    /// The ids of a service with at least [`CONFLICT_THRESHOLD`] takeovers, each with their number.
+    /// Returns the IDs in `service` with at least [`CONFLICT_THRESHOLD`] takeovers, and their
+    /// counts.
     pub(super) fn contested(
         &self,
         now: Instant,
@@ -100,6 +100,6 @@ mod tests {
         }
         let a = InstanceId::parse("a").expect("an id");
         assert_eq!(register(15, "a"), [(a, 3)]);
-        assert_eq!(register(66, "b"), [], "the first is forgotten");
+        assert_eq!(register(66, "b"), [], "the first takeover should have aged out");
     }
 }

@@ -1,4 +1,4 @@
-//! Instances whose address another process registers.
+//! Tests for instances whose address is reused by another process.
 
 use std::num::NonZeroU32;
 
@@ -6,8 +6,7 @@ use super::*;
 
 const GRACE: Duration = Duration::from_secs(2);
 
-/// Registers two instances of different processes with the same address. Returns the lease of the
-/// first.
+/// Registers two processes at the same address and returns the first one's lease.
 fn reused(leader: &mut Leader) -> LeaseKey {
     for (id, process_id) in [("old", 1), ("new", 2)] {
         let mut challenged = registration("", "catalog", id);

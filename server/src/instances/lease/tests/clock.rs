@@ -1,9 +1,9 @@
-//! Tests of the lease clock: stalls, late checks, role changes, and many simultaneous expiries.
+//! Lease clock tests: stalls, late checks, role changes and bulk expiry.
 
 use super::super::LeaseClock;
 use super::*;
 
-/// Creates a leading lessor with the leases that `leader` registered.
+/// Creates a lessor in the leader role, with the leases that `leader` registered.
 fn leader_lessor(leader: &Leader, settings: LeaseSettings) -> (Lessor, Registry) {
     let mut lessor = Lessor::new(settings);
     lessor.restored(&leader.registry);
@@ -12,7 +12,7 @@ fn leader_lessor(leader: &Leader, settings: LeaseSettings) -> (Lessor, Registry)
 }
 
 #[test]
-fn repeated_role_change_of_one_term_grants_one_ttl() {
+fn setting_same_term_again_does_not_extend_leases() {
     let mut leader = Leader::new();
     leader.register_many("catalog", 2);
     let (mut lessor, mut registry) = leader_lessor(&leader, LeaseSettings::default());
@@ -24,7 +24,7 @@ fn repeated_role_change_of_one_term_grants_one_ttl() {
 }
 
 #[test]
-fn leader_that_has_refused_keepalives_grants_one_ttl() {
+fn leader_grants_full_ttl_after_rejecting_keepalives() {
     let mut leader = Leader::new();
     leader.register_many("catalog", 2);
     let (mut lessor, mut registry) = leader_lessor(&leader, LeaseSettings::default());
@@ -33,7 +33,7 @@ fn leader_that_has_refused_keepalives_grants_one_ttl() {
     }
     assert_eq!(lessor.counts(), (2, 2));
 
-    // The leases would end in the first second of these two.
+    // Stop serving for two seconds, spanning the time at which the leases would have expired.
     for _ in 0..20 {
         lessor.on_not_serving();
         step(&mut lessor, &mut registry);
@@ -78,12 +78,12 @@ fn late_check_expires_nothing() {
     for _ in 0..99 {
         assert!(lessor.propose(STEP).is_none());
     }
-    // Both leases would be SUSPECT now, but their keepalives arrived while the process was stalled.
+    // Both leases would now be suspect, but their keepalives were buffered during the stall.
     assert!(lessor.propose(Duration::from_millis(250)).is_none());
     assert_eq!(lessor.renew(LOCAL_REPLICA, &keys), Some(Vec::new()));
     assert!(lessor.propose(STEP).is_none());
 
-    // If every check is late, the machine is slow: leases expire again.
+    // When every check is late, the machine is considered slow and expiry resumes.
     let mut proposal = None;
     for _ in 0..200 {
         proposal = proposal.or(lessor.propose(Duration::from_millis(160)));
@@ -92,7 +92,7 @@ fn late_check_expires_nothing() {
 }
 
 #[test]
-fn leases_do_not_expire_after_a_pause_of_the_process() {
+fn process_pause_does_not_expire_leases() {
     let mut clock = LeaseClock::default();
     let before = clock.now();
     let after = clock.advance(Duration::from_secs(3_600));

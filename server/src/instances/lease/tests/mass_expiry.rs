@@ -1,4 +1,4 @@
-//! Tests of mass-expiry protection: which removals it delays, and for how long.
+//! Tests which removals mass-expiry protection delays, and for how long.
 
 use trimtab_registry::text::Reason;
 use trimtab_registry::timestamp::Timestamp;
@@ -8,7 +8,7 @@ use super::*;
 const SECOND: Duration = Duration::from_secs(1);
 
 impl Leader {
-    /// Registers `each` instances in each zone.
+    /// Registers `each` instances per zone.
     fn register_zones(&mut self, zones: &[&str], each: usize) -> Vec<Vec<LeaseKey>> {
         let of = |zone: &&str| {
             let ids = (0..each).map(|i| format!("{zone}{i}"));
@@ -18,7 +18,7 @@ impl Leader {
         zones.iter().map(of).collect()
     }
 
-    /// Advances the time. Only these leases get keepalives.
+    /// Advances time by `duration`, renewing only the `alive` leases.
     fn keep_alive(&mut self, alive: &[LeaseKey], duration: Duration) {
         for _ in 0..duration.as_secs() {
             self.advance(SECOND);
@@ -43,7 +43,7 @@ fn zone(name: &str) -> Scope {
 }
 
 #[test]
-fn loss_of_most_instances_is_delayed_and_ends_at_the_limit() {
+fn mass_expiry_is_delayed_until_hold_elapses() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 10);
     // Eight instances stop. Their last keepalives are spread over a third of the TTL.
@@ -63,13 +63,13 @@ fn loss_of_most_instances_is_delayed_and_ends_at_the_limit() {
     assert!(mass_expiry.ends_in <= 6 * SECOND && mass_expiry.age + mass_expiry.ends_in == HOLD);
 
     leader.keep_alive(alive, 6 * SECOND);
-    assert_eq!(leader.left(dead), 0, "at once, and not held again");
+    assert_eq!(leader.left(dead), 0, "removals must not be delayed twice");
     assert_eq!(leader.left(alive), 2);
     assert!(leader.mass_expiries().is_empty());
 }
 
 #[test]
-fn loss_of_a_zone_is_delayed() {
+fn zone_outage_triggers_protection() {
     let mut leader = Leader::new();
     let zones = leader.register_zones(&["a", "b", "c"], 4);
     let [dark, rest] = [zones[0].clone(), zones[1..].concat()];
@@ -117,7 +117,7 @@ fn protection_of_a_whole_service_names_its_only_zone() {
 }
 
 #[test]
-fn loss_of_all_instances_of_one_replica_is_delayed() {
+fn replica_outage_triggers_protection() {
     for lost in [3, 5] {
         let mut leader = Leader::new();
         let keys = leader.register_zones(&["a", "b"], 5).concat();
@@ -127,12 +127,12 @@ fn loss_of_all_instances_of_one_replica_is_delayed() {
         assert_eq!(leader.left(dead), lost);
         let mass_expiry = leader.mass_expiry();
         if lost == 3 {
-            assert_eq!(mass_expiry.scope, zone("a"), "most of that zone as well");
+            assert_eq!(mass_expiry.scope, zone("a"), "most of zone a is stale too");
         }
         assert_eq!(mass_expiry.via_replica(), Some(ReplicaId(2)));
         assert!(mass_expiry.reason().contains("replica 2"), "{mass_expiry}");
     }
-    // A tenth of the service is too small a part for protection.
+    // Losing a tenth of the service isn't enough to trigger protection.
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 30);
     let (dead, alive) = keys.split_at(3);
@@ -142,7 +142,7 @@ fn loss_of_all_instances_of_one_replica_is_delayed() {
 }
 
 #[test]
-fn loss_of_instances_without_keepalive_in_this_term_is_delayed() {
+fn partition_from_new_leader_triggers_protection() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 10);
     leader.renew(&keys);
@@ -172,7 +172,7 @@ fn protection_ends_one_ttl_after_enough_instances_returned() {
     assert_eq!((leader.left(back), leader.left(&rest[1..])), (6, 0));
     assert!(leader.mass_expiries().is_empty());
 
-    // A later loss starts a new protection with its full time.
+    // A later outage is protected for the full duration again.
     leader.keep_alive(&[], TTL + HOLD - SECOND);
     assert_eq!(leader.left(back), 6);
     leader.keep_alive(&[], 2 * SECOND);
@@ -200,17 +200,17 @@ fn few_expiries_are_not_delayed() {
     let mut leader = Leader::new();
     let zones = leader.register_zones(&["a", "b", "c"], 3);
     let tiny = leader.register_many("tiny", 2);
-    // One instance of each zone stops, and both instances of another service.
+    // Stop one instance per zone, plus both instances of `tiny`.
     let dead: Vec<LeaseKey> = zones.iter().map(|zone| zone[0].clone()).collect();
     let alive: Vec<LeaseKey> = zones.iter().flat_map(|zone| zone[1..].to_vec()).collect();
     leader.keep_alive(&alive, TTL);
     assert_eq!(leader.left(&dead), 0);
-    assert_eq!(leader.left(&tiny), 0, "two are too few for the mass_expiry");
+    assert_eq!(leader.left(&tiny), 0, "two instances are below the minimum");
 
     let half = leader.register_many("half", 10);
     leader.renew(&half);
     leader.keep_alive(&[&alive[..], &half[5..]].concat(), TTL);
-    assert_eq!(leader.left(&half[..5]), 0, "half is not most");
+    assert_eq!(leader.left(&half[..5]), 0, "exactly half doesn't exceed the threshold");
     assert!(leader.mass_expiries().is_empty());
 }
 
@@ -219,7 +219,7 @@ fn draining_instances_are_neither_delayed_nor_counted() {
     let mut leader = Leader::new();
     let keys = leader.register_zones(&["a"], 10).concat();
     leader.renew(&keys);
-    // Nine instances drain and are killed. The tenth continues.
+    // Nine instances are drained and killed, while the tenth keeps running.
     for lease in keys[..9].iter().cloned() {
         let status = DeclaredStatus::Draining;
         leader.apply(&Command::SetStatus(SetStatus {
@@ -234,7 +234,7 @@ fn draining_instances_are_neither_delayed_nor_counted() {
     assert_eq!(leader.left(&keys), 1);
     assert!(leader.mass_expiries().is_empty());
 
-    // The same, if the leases are read from the registry.
+    // Draining instances are also exempt when the leases are rebuilt from the registry.
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 4);
     for lease in keys.iter().cloned() {
@@ -254,11 +254,11 @@ fn draining_instances_are_neither_delayed_nor_counted() {
 }
 
 #[test]
-fn rolling_restart_by_kill_starts_no_protection() {
+fn ungraceful_rolling_restart_does_not_trigger_protection() {
     let mut leader = Leader::new();
     let mut alive = leader.register_zones(&["a", "b", "c"], 4).concat();
     for i in 0..alive.len() {
-        // The instance is killed, and its stream breaks. Another instance replaces it.
+        // Kill the instance, which breaks its stream, and register a replacement.
         let dead = alive[i].clone();
         let broken = std::slice::from_ref(&dead);
         leader
@@ -273,7 +273,7 @@ fn rolling_restart_by_kill_starts_no_protection() {
 }
 
 #[test]
-fn replaced_instances_with_new_ids_start_no_protection() {
+fn replacing_instances_does_not_trigger_protection() {
     let mut leader = Leader::new();
     let old = leader.register_many("catalog", 6);
     leader.renew(&old);
@@ -318,7 +318,7 @@ fn protection_that_timed_out_is_not_started_again_for_the_same_loss() {
 }
 
 #[test]
-fn repeated_proposal_of_a_removal_is_not_delayed() {
+fn retried_removal_is_not_delayed() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 4);
     leader.keep_alive(&[], TTL + HOLD - SECOND);

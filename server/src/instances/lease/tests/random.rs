@@ -1,5 +1,5 @@
-//! Random keepalives, broken streams, lost proposals and elections: only instances without
-//! keepalives are removed.
+//! Property test that only unrenewed leases expire, under random keepalives, broken streams, lost
+//! proposals and elections.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ enum Step {
     Advance(u64),
     Renew(usize, u64),
     Break(usize, u64),
-    /// Proposes changes. The command is applied, or lost.
+    /// Runs the lessor, and either applies or drops its command.
     Lessor {
         applied: bool,
     },
@@ -70,7 +70,7 @@ impl Oracle {
         self.leases.insert(key.clone(), model);
     }
 
-    /// Checks that each proposed change has a reason.
+    /// Asserts that the model justifies every proposed suspicion and expiry.
     fn check(&self, leader: &Leader, proposal: &ExpireLeases) {
         let grace = LeaseSettings::default().break_grace;
         for key in &proposal.suspect {
@@ -93,7 +93,7 @@ fn register(leader: &mut Leader, i: usize) -> LeaseKey {
     leader.register_in(ZONES[i % ZONES.len()], "catalog", &format!("i{i}"))
 }
 
-/// Checks the numbers and the remaining time of each protection.
+/// Asserts that each protection's counts and remaining time are within bounds.
 fn check_mass_expiries(leader: &Leader) {
     for mass_expiry in leader.mass_expiries() {
         assert!(
@@ -205,8 +205,8 @@ proptest! {
             check_invariants(&leader.leases);
         }
 
-        // From now on, instances with keepalives stay READY. The others are removed
-        // after the longest delay.
+        // Finally, check that renewed leases never become suspect and that the rest are removed
+        // within the maximum delay.
         leader.leases.become_leader(leader.now, TERM);
         let (alive, dead) = keys.split_at(INSTANCES / 2);
         let steps = (TTL + HOLD).as_secs() / 2 + 2;

@@ -1,4 +1,4 @@
-//! Tests of the alarms about calls.
+//! Tests for the error rate, latency and traffic split alarms.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use super::*;
 use crate::callers::views::fallback::testing::Catalog;
 use crate::monitor::alarms::texts;
 
-/// The alarms that the last 10 seconds raise.
+/// Returns the alarms raised by a single 10-second window.
 fn alarms_of(view: &ServiceView, recent: &ServiceLoad) -> Vec<Alarm> {
     let evidence = Evidence {
         view,
@@ -30,7 +30,7 @@ fn alarms_of(view: &ServiceView, recent: &ServiceLoad) -> Vec<Alarm> {
         .collect()
 }
 
-/// The reports of some identities. An empty identity has no TLS.
+/// Merges per-identity load reports. An empty identity represents a plaintext caller.
 fn observed(reports: &[(&str, &BTreeMap<TargetGroup, Load>)]) -> ServiceLoad {
     let mut all = ServiceLoad::default();
     for (identity, loads) in reports {
@@ -69,7 +69,7 @@ fn assert_failures(loads: [(&str, Load); 2], alarms: &[&str]) {
 }
 
 #[test]
-fn failing_release_is_named_with_its_numbers() {
+fn alarm_reports_failing_release_and_error_rate() {
     let alarm = "v44 fails 29.9% of its 609 calls, v41 0.0%. If v44 is the cause: \
                  trimtab rollback catalog v44";
     let of_all = "15.1% of the 1209 calls to catalog fail";
@@ -104,7 +104,7 @@ fn false_successes_neither_hide_failures_nor_blame_another_identity() {
 }
 
 #[test]
-fn alarm_when_all_calls_to_a_service_fail() {
+fn service_wide_errors_raise_an_alarm() {
     let both = [("v41", load(600, 600)), ("v44", load(600, 600))];
     assert_failures(both, &["all 1200 calls to catalog fail"]);
     let alarm = "all 600 calls to catalog fail; 600 found no instance that callers reach";
@@ -116,7 +116,7 @@ fn alarm_when_all_calls_to_a_service_fail() {
 }
 
 #[test]
-fn failed_calls_from_before_a_rollback_give_no_alarm() {
+fn errors_from_before_rollback_are_ignored() {
     let view = Catalog::with(&[("v41", 1), ("v44", 1)]).view();
     let called = |name: &str| Some(GroupName::parse(name).expect("valid"));
     let loads = [
@@ -137,11 +137,11 @@ fn only_release_is_not_rolled_back_without_evidence_about_its_switch() {
 }
 
 #[test]
-fn release_that_callers_do_not_reach_misses_its_share() {
+fn unreachable_release_raises_split_mismatch() {
     let (view, loads) = half_and_half([("v41", load(600, 0)), ("v44", load(0, 0))]);
     let alarms = texts(shares(&view, &observed(&[("", &loads)])));
-    let alarm = "v44 gets 0.0% of the calls, and its share is 50.0%: callers do not reach its \
-                 instances, or use an older route";
+    let alarm = "v44 is receiving 0.0% of traffic but has a weight of 50.0%. Check for unreachable \
+         instances or callers with an outdated route";
     assert_eq!(alarms, [alarm]);
     let (view, loads) = half_and_half([("v41", load(330, 0)), ("v44", load(270, 0))]);
     assert_eq!(texts(shares(&view, &observed(&[("", &loads)]))), [""; 0]);
@@ -164,7 +164,7 @@ fn slow_release_is_compared_with_the_fastest() {
 }
 
 #[test]
-fn calls_by_name_do_not_count_for_shares() {
+fn direct_requests_are_excluded_from_shares() {
     let (view, loads) = half_and_half([("v41", load(9_000, 0)), ("v44", load(300, 0))]);
     let mut load = observed(&[("", &loads)]);
     assert_eq!(shares(&view, &load).len(), 1);
@@ -185,7 +185,7 @@ fn client_errors_count_only_in_comparison() {
 }
 
 #[test]
-fn unreachable_calls_are_failures_of_their_group() {
+fn connection_failures_count_against_their_group() {
     let unreachable = Load {
         unreachable: 300,
         ..Load::default()
@@ -195,7 +195,7 @@ fn unreachable_calls_are_failures_of_their_group() {
 }
 
 #[test]
-fn errors_of_grpc_clients_need_an_unusual_rate_or_most_calls() {
+fn ambiguous_errors_alarm_only_above_baseline_or_in_majority() {
     let has_alarm = |errors, (requests, faults)| {
         let grpc = Load {
             ambiguous_errors: errors,
@@ -208,13 +208,13 @@ fn errors_of_grpc_clients_need_an_unusual_rate_or_most_calls() {
         };
         !alarms_of(&view, &load).is_empty()
     };
-    assert!(!has_alarm(60, (0, 0)), "the first calls");
-    assert!(!has_alarm(60, (36_000, 3_500)), "as always");
-    assert!(has_alarm(60, (36_000, 40)), "more than before");
-    assert!(has_alarm(400, (36_000, 24_000)), "most calls");
+    assert!(!has_alarm(60, (0, 0)), "no baseline yet");
+    assert!(!has_alarm(60, (36_000, 3_500)), "matches the baseline");
+    assert!(has_alarm(60, (36_000, 40)), "above the baseline");
+    assert!(has_alarm(400, (36_000, 24_000)), "most requests fail");
 }
 
-/// The alarms of two groups with three instances and 600 calls each.
+/// Returns the alarms for two groups that each have three instances and 600 requests.
 fn with_failing_instances(failing: &[(&str, u64)], forged: &[(&str, u64)]) -> Vec<String> {
     let mut catalog = Catalog::with(&[("v41", 3), ("v44", 3)]);
     catalog.set_weights(&[("v41", 5_000), ("v44", 5_000)]);
@@ -237,14 +237,14 @@ fn with_failing_instances(failing: &[(&str, u64)], forged: &[(&str, u64)]) -> Ve
 
 #[test]
 fn faulty_instance_is_named_and_its_release_is_not() {
-    let alarm = "instance v44-1 has 200 of the 201 failed calls of v44. The other instances do \
-                 better, so drain it: trimtab instance drain catalog v44-1";
+    let alarm = "instance v44-1 has 200 of the 201 failed calls of v44. The other instances are \
+         healthier, so drain this one: trimtab instance drain catalog v44-1";
     let alarms = with_failing_instances(&[("v44-1", 200), ("v44-2", 1)], &[]);
     assert_eq!(alarms, [alarm, "16.8% of the 1200 calls to catalog fail"]);
 }
 
 #[test]
-fn more_harm_never_gives_a_less_severe_alarm() {
+fn severity_is_monotonic_in_error_rate() {
     for (requests, is_critical) in [(40, false), (100, true), (900, true), (1_000, true)] {
         let (view, loads) = half_and_half([
             ("v41", load(1_000 - requests, 0)),
@@ -258,9 +258,9 @@ fn more_harm_never_gives_a_less_severe_alarm() {
     }
 }
 
-/// Callers have ejected one of the two instances during an outage of a dependency.
+/// Models a dependency outage during which callers ejected one of two instances.
 #[test]
-fn instance_without_calls_does_not_make_the_other_one_an_outlier() {
+fn idle_instance_does_not_make_its_peer_an_outlier() {
     let group = GroupName::parse("v41").expect("valid");
     let mut service = observed(&[("", &[(Some(group.clone()), load(600, 180))].into())]);
     let id = InstanceId::parse("v41-0").expect("valid");
@@ -272,7 +272,7 @@ fn instance_without_calls_does_not_make_the_other_one_an_outlier() {
     assert_eq!(kinds, [AlarmKind::HighErrorRate]);
 }
 
-/// As above, but a third instance had a failure before it was removed.
+/// One of two instances is ejected, and a third failed a request before being removed.
 #[test]
 fn removed_instance_does_not_make_another_one_an_outlier() {
     let group = GroupName::parse("v41").expect("valid");
@@ -304,7 +304,7 @@ fn bad_release_is_hidden_neither_by_a_faulty_instance_nor_by_a_false_report() {
 }
 
 #[test]
-fn sticky_calls_do_not_count_for_shares() {
+fn sticky_requests_are_excluded_from_shares() {
     let sticky = Load {
         sticky_requests: 8_700,
         ..load(9_000, 0)
@@ -339,7 +339,7 @@ fn attempts_that_were_retried_do_not_make_the_service_fail() {
 }
 
 #[test]
-fn only_the_newest_release_is_slow_by_its_calls_in_flight() {
+fn in_flight_latency_only_flags_newest_release() {
     let slow = Load {
         time_in_flight: Duration::from_secs(120),
         ..load(60, 0)

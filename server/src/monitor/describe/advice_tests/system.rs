@@ -1,5 +1,4 @@
-//! Some services that call each other, with innocent changes and faults. Its true rate of failures
-//! is known.
+//! A simulated service graph with harmless deploys, injected faults and a known true error rate.
 
 use std::time::Duration;
 
@@ -36,34 +35,34 @@ use crate::monitor::stored_state::StoredState;
 
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// The periods before the faults begin. Innocent changes happen in them.
+/// Number of periods before faults are injected, during which harmless deploys take place.
 const HEALTHY_PERIODS: u32 = 20;
 
-/// The instances of a release at its full size.
+/// Number of instances in a fully scaled release.
 const SIZE: usize = 4;
 
-/// The part of the calls to a cache that get NOT_FOUND. Its callers report them as errors, and do
-/// not fail because of them.
+/// Fraction of cache requests that return `NOT_FOUND`. Callers report these as errors but don't
+/// fail because of them.
 const USUAL_MISSES: f64 = 0.3;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Fault {
-    /// v2 gets calls now, and fails this part of them.
+    /// v2 is deployed with the given error rate.
     BadRelease(f64),
-    /// v2 gets calls now, and calls each dependency five times as often.
+    /// v2 is deployed and sends five times as many requests to each dependency.
     OverloadsDependencies,
-    /// v1 begins to fail this part of its calls.
+    /// v1 starts failing at the given error rate.
     OldReleaseBreaks(f64),
-    /// A system that is not registered fails this part of the calls of both releases.
+    /// An unregistered dependency makes both releases fail at the given error rate.
     DatabaseFails(f64),
     LosesAllInstances,
 }
 
 struct Service {
     name: ServiceName,
-    /// Their indexes, which are higher than that of this service.
+    /// Indexes of the services that this one calls, all greater than its own.
     dependencies: Vec<usize>,
-    /// The instances that its usual calls keep busy.
+    /// Number of instances needed to handle the normal load.
     busy_instances: f64,
     is_cache: bool,
     fault: Option<Fault>,
@@ -71,7 +70,7 @@ struct Service {
 
 /// One release of a service, under the current route.
 struct Release {
-    /// `None`: the calls find no instance.
+    /// `None` if no instance is available.
     group: Option<GroupName>,
     share: f64,
     error_rate: f64,
@@ -81,14 +80,14 @@ pub(super) struct System {
     services: Vec<Service>,
     registry: Registry,
     history: RecentHistory,
-    /// To each service, in one period.
+    /// Requests per service per period.
     requests: f64,
     now: Timestamp,
     random: StdRng,
 }
 
 impl System {
-    /// Returns a system whose faults have just begun.
+    /// Generates a system whose faults have just been injected.
     pub(super) fn generate(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let count = random.random_range(2..=5);
@@ -116,7 +115,7 @@ impl System {
             system.register(index);
         }
 
-        // About half of the services get a change.
+        // About half of the services get a harmless deploy.
         let changes: Vec<u32> = (0..count)
             .map(|_| system.random.random_range(2..2 * HEALTHY_PERIODS))
             .collect();
@@ -151,14 +150,14 @@ impl System {
         }
     }
 
-    /// Gives v2 a share. After a switch, an autoscaler may shrink v1.
+    /// Shifts a random share of traffic to v2. After a full switch, v1 is sometimes scaled down.
     fn deploy(&mut self, index: usize) {
         let share = [1_000, 5_000, WHOLE, WHOLE][self.random.random_range(0..4)];
         let weights = [("v1", WHOLE - share), ("v2", share)]
             .into_iter()
             .filter(|(_, weight)| *weight > 0)
             .map(|(group, weight)| (group.parse().expect("a name"), weight));
-        let target = Target::Weights(Weights::new(weights).expect("the whole"));
+        let target = Target::Weights(Weights::new(weights).expect("weights sum to 100%"));
         let command = self.shift(&self.services[index].name, target);
         apply(&mut self.registry, &command);
 
@@ -236,7 +235,7 @@ impl System {
         }
     }
 
-    /// The service whose new release is the only fault.
+    /// Returns the faulty service and its fault, if the system's only fault is a bad release.
     pub(super) fn bad_release(&self) -> Option<(String, Fault)> {
         let mut faults = self
             .services
@@ -251,7 +250,7 @@ impl System {
         service.expect("registered").instances().len() < 2 * SIZE
     }
 
-    /// The sum of the failed parts of all services.
+    /// Returns the sum of all services' error rates.
     pub(super) fn failures(&self) -> f64 {
         self.releases(&self.registry)
             .iter()
@@ -259,7 +258,7 @@ impl System {
             .sum()
     }
 
-    /// The same after an operator has followed the advice.
+    /// Returns the sum of all services' error rates if `action` were applied.
     pub(super) fn failures_after(&self, action: &Action) -> f64 {
         let service: ServiceName = action.service.parse().expect("a service");
         let group = action.target.parse().expect("a group");
@@ -273,7 +272,7 @@ impl System {
                 }],
                 change: self.change(),
             }),
-            other => panic!("no fault of this system needs {other:?}"),
+            other => panic!("unexpected action: {other:?}"),
         };
 
         let mut registry = self.registry.clone();
@@ -284,7 +283,7 @@ impl System {
             .sum()
     }
 
-    /// The releases that get calls, for each service.
+    /// Returns the releases that receive traffic, indexed by service.
     fn releases(&self, registry: &Registry) -> Vec<Vec<Release>> {
         let mut all: Vec<Vec<Release>> = self.services.iter().map(|_| Vec::new()).collect();
         for (index, service) in self.services.iter().enumerate().rev() {
@@ -325,7 +324,7 @@ impl System {
         all
     }
 
-    /// How many times its usual calls a service gets.
+    /// Returns a service's load as a multiple of its normal load.
     fn load_factor(&self, registry: &Registry, index: usize) -> f64 {
         let more: f64 = self
             .services
@@ -342,7 +341,7 @@ impl System {
         1.0 + more
     }
 
-    /// Lets 10 seconds pass. Returns what callers report about each service.
+    /// Advances time by one period and returns the load reported for each service.
     fn record_period(&mut self) -> Vec<ServiceLoad> {
         self.history.track_switches(&self.registry, self.now);
         let period = self.now..self.now.saturating_add(PERIOD);
@@ -382,7 +381,7 @@ impl System {
         loads
     }
 
-    /// A number near `count * part`, with the variance of a binomial distribution.
+    /// Samples an approximately binomial distribution with `count` trials and probability `ratio`.
     fn draw(&mut self, count: u64, ratio: f64) -> u64 {
         let mean = count as f64 * ratio;
         let deviation = (mean * (1.0 - ratio)).max(0.0).sqrt();
@@ -390,7 +389,7 @@ impl System {
         ((mean + deviation * noise).round() as u64).min(count)
     }
 
-    /// Lets 10 seconds pass. Returns the alarms about calls and instances.
+    /// Advances time by one period and returns the health alarms.
     pub(super) fn next_period(&mut self) -> Vec<Alarm> {
         let loads = self.record_period();
 
@@ -466,7 +465,7 @@ fn error_rate(releases: &[Release]) -> f64 {
         .sum()
 }
 
-/// A command that a guard refuses changes nothing, as for an operator.
+/// Applies a command, ignoring guard rejections, which leave the registry unchanged.
 fn apply(registry: &mut Registry, command: &Command) {
     let position = Position {
         index: registry.applied().index + 1,

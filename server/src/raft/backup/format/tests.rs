@@ -1,4 +1,4 @@
-//! Tests of the snapshot file format: a file is read completely, or refused with a fitting error.
+//! Tests that a snapshot file either decodes completely or fails with the right error.
 
 use proptest::prelude::*;
 use trimtab_proto::internal::v1::SnapshotFileSource;
@@ -22,7 +22,7 @@ fn file(state: &[u8]) -> Bytes {
     parts.concat().into()
 }
 
-/// Adds a checksum that matches.
+/// Appends a valid checksum.
 fn sealed(mut content: Vec<u8>) -> Bytes {
     let checksum = trimtab_proto::checksum(&content);
     content.extend_from_slice(&checksum.to_le_bytes());
@@ -39,7 +39,7 @@ fn snapshot_file_round_trip() {
     }
 }
 
-/// The format of version 1 is fixed: files of older releases must stay readable.
+/// Format version 1 is frozen so that files written by older releases stay readable.
 #[test]
 fn file_format_does_not_change() {
     let file = file(b"state");
@@ -52,7 +52,7 @@ fn file_format_does_not_change() {
 }
 
 #[test]
-fn file_that_is_too_short_or_too_long_is_refused() {
+fn file_that_is_too_short_or_too_long_is_rejected() {
     let file = file(b"some state");
     for length in 0..file.len() {
         let expected = if length < MAGIC.len() {
@@ -91,7 +91,7 @@ fn other_versions_and_other_files_have_different_errors() {
 }
 
 #[test]
-fn invalid_header_with_valid_checksum_is_refused() {
+fn invalid_header_with_valid_checksum_is_rejected() {
     let mut content = b"TRIMSNAP\x01\0\0\0\x02\0\0\0".to_vec();
     content.extend_from_slice(&[0xff, 0xff]);
     let garbled = decode(&sealed(content)).expect_err("no header");
@@ -103,7 +103,7 @@ fn invalid_header_with_valid_checksum_is_refused() {
 
 proptest! {
     #[test]
-    fn random_bytes_cause_no_panic(
+    fn random_bytes_do_not_panic(
         bytes in proptest::collection::vec(any::<u8>(), 0..200),
         framed in any::<bool>(),
     ) {

@@ -1,4 +1,4 @@
-//! How often snapshots are taken.
+//! Tests for snapshot frequency.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use trimtab_registry::instance::{METADATA_BYTES_MAX, METADATA_VALUE_BYTES_MAX, M
 
 use super::*;
 
-/// A registration that takes some 4 KiB.
+/// Returns a registration of about 4 KiB.
 fn large_command(sequence: u64) -> Bytes {
     let mut command = register("catalog", &format!("i{sequence}"));
     let values = METADATA_BYTES_MAX / METADATA_VALUE_BYTES_MAX - 1;
@@ -22,7 +22,7 @@ fn large_command(sequence: u64) -> Bytes {
 }
 
 #[test]
-fn no_snapshot_of_a_large_registry_is_taken_after_few_changes() {
+fn large_registry_takes_snapshots_less_often() {
     const SNAPSHOT_COUNT: u64 = 10;
     const ROUNDS: u64 = 200;
     let mut cluster = Cluster::new(1, SNAPSHOT_COUNT, 0);
@@ -42,7 +42,7 @@ fn no_snapshot_of_a_large_registry_is_taken_after_few_changes() {
                 large_command(sequence),
             )
         });
-        cluster.at(1).propose(commands.collect()).expect("it leads");
+        cluster.at(1).propose(commands.collect()).expect("should be the leader");
         cluster.settle();
         let at = cluster.at(1).snapshot_index();
         if taken.last() != Some(&at) {
@@ -51,7 +51,7 @@ fn no_snapshot_of_a_large_registry_is_taken_after_few_changes() {
     }
     let bytes = cluster.at(1).snapshot_bytes();
     assert!(bytes > 3 << 20, "{bytes}");
-    // Between two snapshots the number of instances grows by a quarter.
+    // The registry grows by a quarter between snapshots.
     let count = taken.len() as u64 - 1;
     assert!(
         (4..ROUNDS / 4).contains(&count),
@@ -65,7 +65,7 @@ fn no_snapshot_of_a_large_registry_is_taken_after_few_changes() {
 }
 
 #[test]
-fn quiet_replica_takes_a_periodic_snapshot_only_if_it_has_new_entries() {
+fn periodic_snapshot_is_skipped_without_new_entries() {
     let mut cluster = Cluster::new(1, 10_000, 0);
     cluster.elect(1);
     assert!(cluster.at(1).due_snapshot().is_none());

@@ -1,4 +1,4 @@
-//! A cluster in one thread, whose messages the test delivers.
+//! A single-threaded test cluster with manual message delivery.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -11,13 +11,13 @@ use crate::raft::ready::AppliedProposal;
 use crate::raft::removal::{RemovalConfirmations, RemovalNotice};
 use crate::raft::storage::records::{Identity, LogPosition};
 
-/// Maximum number of messages that [`Cluster::settle`] delivers. More mean a livelock.
+/// Number of messages that [`Cluster::settle`] delivers before assuming a livelock.
 const ROUNDS_MAX: usize = 10_000;
 
-/// Maximum number of ticks until a leader is elected. It allows for many split votes.
+/// Maximum number of ticks to wait for a leader, allowing for many split votes.
 pub(super) const TICKS_MAX: usize = 1_000;
 
-/// The content of a replica's disk.
+/// A replica's persisted state.
 #[derive(Clone)]
 pub(super) struct Disk {
     pub(super) hard_state: HardState,
@@ -66,7 +66,7 @@ impl Disk {
         self.hard_state = compaction.hard_state;
     }
 
-    /// Adds the data to snapshots that are sent.
+    /// Attaches snapshot data to outgoing snapshot messages.
     pub(super) fn fill(&self, mut messages: Vec<Message>) -> Vec<Message> {
         for snapshot in messages
             .iter_mut()
@@ -96,16 +96,16 @@ pub(super) struct TestMember {
     pub(super) restores: usize,
     pub(super) role_changes: usize,
     pub(super) changed: Vec<(ProposalId, u64)>,
-    /// The error with which it stopped.
+    /// The error that stopped this member, if any.
     pub(super) fatal: Option<FatalError>,
 }
 
-/// A cluster whose time advances only by [`Cluster::tick`].
+/// A cluster whose clock only advances through [`Cluster::tick`].
 pub(super) struct Cluster {
     pub(super) configs: BTreeMap<u64, ReplicaConfig>,
     pub(super) members: BTreeMap<u64, TestMember>,
     pub(super) in_flight: VecDeque<Message>,
-    /// Pairs of sender and receiver between which messages are lost.
+    /// The `(sender, receiver)` pairs whose messages are dropped.
     pub(super) partitions: BTreeSet<(u64, u64)>,
 }
 
@@ -144,7 +144,7 @@ impl Cluster {
         self.members.insert(id, member);
     }
 
-    /// Starts a replica with an empty disk that waits to be added to the cluster.
+    /// Starts a replica with an empty disk, ready to be added to the cluster.
     pub(super) fn join(&mut self, id: u64, disk_id: u64) {
         let config = ReplicaConfig {
             id: ReplicaId(id),
@@ -178,11 +178,11 @@ impl Cluster {
 
     /// Runs all replicas and delivers messages until there is no more work.
     pub(super) fn settle(&mut self) {
-        assert!(self.deliver_some(ROUNDS_MAX), "it does not come to rest");
+        assert!(self.deliver_some(ROUNDS_MAX), "cluster did not settle");
     }
 
-    /// As [`Cluster::settle`], for a maximum number of messages. Returns whether there is no more
-    /// work.
+    /// Like [`Cluster::settle`], but delivers at most `deliveries` messages. Returns whether the
+    /// cluster is idle.
     pub(super) fn deliver_some(&mut self, deliveries: usize) -> bool {
         for _ in 0..deliveries {
             let ids: Vec<u64> = self.members.keys().copied().collect();
@@ -237,7 +237,7 @@ impl Cluster {
         }
     }
 
-    /// Stops a removed replica if the others do not need its vote any more.
+    /// Stops a removed replica once its vote is no longer needed.
     pub(super) fn confirm_removal(&mut self, id: u64) {
         let disk_id = self.configs[&id].disk_id;
         let knows = |other: &u64| {
@@ -280,13 +280,13 @@ impl Cluster {
             message::check(&message).expect("is well formed");
             let disk_id = self.configs[&from].disk_id;
             match self.at(to).step(disk_id, message) {
-                // Ignored, as between processes: a replica that was away may
-                // not know yet which process has an id now.
+                // Ignore disk ID mismatches, as production does. A replica that was down may not
+                // know that an ID has been reused.
                 Ok(()) | Err(StepError::Rejected(MessageError::SenderDiskMismatch { .. })) => {}
                 Err(StepError::Fatal(error @ FatalError::Diverged { .. })) => {
                     self.members.get_mut(&to).expect("a member").fatal = Some(error);
                 }
-                Err(error) => panic!("not taken: {error}"),
+                Err(error) => panic!("message rejected: {error}"),
             }
         } else {
             self.at(from).report_unreachable(ReplicaId(to));
@@ -306,7 +306,7 @@ impl Cluster {
         }
     }
 
-    /// Ticks until one of `candidates` leads.
+    /// Ticks until one of `candidates` is the leader, and returns it.
     pub(super) fn wait_for_leader(&mut self, candidates: &[u64]) -> u64 {
         for _ in 0..TICKS_MAX {
             let leader = candidates.iter().find(|id| self.is_leader(**id));
@@ -343,7 +343,7 @@ impl Cluster {
 
     pub(super) fn propose_all(&mut self, id: u64, sequences: std::ops::RangeInclusive<u64>) {
         for sequence in sequences {
-            self.propose(id, sequence).expect("it leads");
+            self.propose(id, sequence).expect("should be the leader");
             self.settle();
         }
     }

@@ -1,14 +1,14 @@
-//! Tests of replicas whose committed entries contradict each other, and of followers without
-//! progress.
+//! Tests for diverged logs and stuck followers.
 
 use super::*;
 
-/// More ticks than a replica ignores a leader before it stops.
+/// Long enough for a diverged replica to stop.
 const MANY_TICKS: usize = 300;
 
-/// Replica 1 is isolated, and alone has 5 committed changes. Replica 2 leads the others. It was
-/// started from an old copy of its disk. With `reuses_term`, the copy is older than the election of
-/// replica 1, so both lead in the same term.
+/// Returns a cluster in which isolated replica 1 holds the only copy of 5 committed changes.
+///
+/// Replica 2 was restarted from an old copy of its disk and now leads the majority. With
+/// `reuses_term`, that copy predates replica 1's election, so both lead in the same term.
 fn after_data_loss(reuses_term: bool) -> Cluster {
     let mut cluster = Cluster::new(3, 1_000, 100);
     if !reuses_term {
@@ -38,9 +38,9 @@ fn diverged(cluster: &Cluster) -> Vec<u64> {
 }
 
 #[test]
-fn only_the_replica_that_contradicts_the_majority_stops_and_it_keeps_its_entries() {
+fn diverged_minority_stops_and_keeps_its_entries() {
     for reuses_term in [false, true] {
-        // The new log is shorter than the old one, as long, or longer.
+        // Cover a new log that is shorter than, equal to and longer than the old one.
         for changes in [0, 2, 4, 5, 6, 20] {
             for restarts in [false, true] {
                 let case = format!("{reuses_term}, {changes}, {restarts}");
@@ -65,7 +65,7 @@ fn only_the_replica_that_contradicts_the_majority_stops_and_it_keeps_its_entries
 }
 
 #[test]
-fn leader_that_contradicts_its_followers_stops_and_they_go_on() {
+fn diverged_leader_stops_and_its_followers_continue() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.propose_all(1, 1..=3);
@@ -101,12 +101,12 @@ fn hashes_agree_after_snapshots_and_restarts() {
 }
 
 #[test]
-fn follower_that_stores_nothing_is_reported_until_it_does() {
+fn stuck_follower_is_reported_until_it_makes_progress() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.isolate(3);
     cluster.tick(MANY_TICKS);
-    assert_eq!(cluster.at(1).stuck_followers(), [], "it lacks nothing");
+    assert_eq!(cluster.at(1).stuck_followers(), [], "follower is up to date");
     cluster.propose_all(1, 1..=1);
     cluster.tick(100);
     assert_eq!(cluster.at(1).stuck_followers(), []);

@@ -1,4 +1,4 @@
-//! Tests of elections that start when the leader's process has ended.
+//! Tests for elections triggered by the leader's process exiting.
 
 use super::*;
 
@@ -16,7 +16,7 @@ fn kill(cluster: &mut Cluster, id: u64) {
 }
 
 #[test]
-fn first_voter_leads_without_a_timeout_when_the_leader_process_ended() {
+fn first_voter_takes_over_immediately_when_the_leader_exits() {
     let mut cluster = led_by_one(3);
     kill(&mut cluster, 1);
     cluster.at(3).report_process_exited(ReplicaId(1));
@@ -24,13 +24,13 @@ fn first_voter_leads_without_a_timeout_when_the_leader_process_ended() {
     cluster.settle();
     assert!(cluster.is_leader(2));
     assert_eq!(cluster.at(3).leader_id(), ReplicaId(2));
-    cluster.propose(2, 9).expect("it leads");
+    cluster.propose(2, 9).expect("should be the leader");
     cluster.settle();
     assert_eq!(cluster.at(2).applied(), cluster.at(3).applied());
 }
 
 #[test]
-fn voter_campaigns_again_until_the_others_know_that_the_leader_process_ended() {
+fn voter_keeps_campaigning_until_peers_notice_the_leader_exited() {
     let mut cluster = led_by_one(3);
     kill(&mut cluster, 1);
     cluster.at(2).report_process_exited(ReplicaId(1));
@@ -71,7 +71,7 @@ fn five_replicas_with_two_dead_elect_a_leader_without_timeout() {
 }
 
 #[test]
-fn false_report_of_an_ended_process_does_not_depose_the_leader() {
+fn false_exit_report_does_not_depose_the_leader() {
     let mut cluster = led_by_one(3);
     let term = cluster.at(1).term();
     cluster.at(2).report_process_exited(ReplicaId(1));
@@ -80,7 +80,7 @@ fn false_report_of_an_ended_process_does_not_depose_the_leader() {
     assert!(cluster.is_leader(1));
     assert_eq!(cluster.at(2).leader_id(), ReplicaId(1));
     assert_eq!(cluster.at(1).term(), term);
-    // A report about a replica that does not lead has no effect either.
+    // Reporting a follower's exit has no effect either.
     cluster.at(2).report_process_exited(ReplicaId(3));
     cluster.at(1).report_process_exited(ReplicaId(3));
     cluster.settle();

@@ -1,7 +1,7 @@
-//! A rejection of an append can arrive after the follower has stored those entries.
+//! Tests for an append rejection that arrives after the follower has stored the entries.
 //!
-//! In `raft` 0.7.0, it then lowers the follower's next index to its matched one, or below. Pull
-//! request 557 of that crate prevents this, and is not released.
+//! In `raft` 0.7.0, this lowers the follower's next index to its matched index or below. Upstream
+//! pull request 557 fixes it but hasn't been released.
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn follower_catches_up(snapshot_count: u64) {
     cluster.propose_all(1, 1..=20);
     cluster.assert_converged();
 
-    // Only a leader that probes a follower takes the hint of a rejection.
+    // The leader only uses the rejection hint while probing a follower.
     cluster.at(1).report_unreachable(ReplicaId(3));
     let progress = |cluster: &mut Cluster| {
         let progress = cluster.at(1).node.raft.prs().get(3).expect("a follower");

@@ -1,4 +1,4 @@
-//! Tests of membership changes, also while the leader changes.
+//! Tests for membership changes, including across leader changes.
 
 use super::super::super::membership::{Member, Record};
 use super::*;
@@ -6,7 +6,7 @@ use crate::raft::conf_change::{Change, ChangeError, ChangeProposal};
 use trimtab_registry::command::Revoke;
 use trimtab_registry::text::Identity;
 
-/// Maximum number of messages that a change needs.
+/// Upper bound on the messages needed to complete a change.
 const DELIVERIES_MAX: usize = 120;
 
 fn add(id: u64, disk_id: u64) -> Change {
@@ -65,7 +65,7 @@ impl Cluster {
         assert!(!self.at(leader).is_changing(), "{change:?}");
     }
 
-    /// Adds a learner that has caught up.
+    /// Adds a learner and checks that it catches up.
     fn learner(&mut self, leader: u64, id: u64) {
         self.join(id, 10 + id);
         self.change(leader, &add(id, 10 + id));
@@ -97,7 +97,7 @@ fn revoked_operator_cannot_change_members() {
         term: cluster.at(1).term(),
     };
     let proposed = vec![(proposal_id, encode_command(&revocation))];
-    cluster.at(1).propose(proposed).expect("it leads");
+    cluster.at(1).propose(proposed).expect("should be the leader");
     cluster.settle();
     let record = Record {
         identity: ann.to_owned(),
@@ -126,12 +126,12 @@ fn cluster_grows_from_one_to_three_replicas_with_equal_registries() {
     cluster.propose_all(1, 6..=7);
     cluster.assert_converged();
     assert_eq!(cluster.instances(3), 7);
-    // Two of the three replicas are a quorum now.
+    // Any two of the three replicas now form a quorum.
     cluster.isolate(1);
     let leader = cluster.wait_for_leader(&[2, 3]);
     cluster.propose_all(leader, 8..=8);
     assert_eq!(cluster.instances(leader), 8);
-    // Only the caller that requested a change gets its result.
+    // The proposing leader reports each of its four changes once.
     let proposals = cluster.members[&1].changed.len();
     assert_eq!(proposals, 4);
 }
@@ -152,19 +152,19 @@ fn learner_gets_entries_and_is_not_part_of_the_quorum() {
     cluster.at(4).read_index(9);
     cluster.settle();
     assert_eq!(cluster.members[&4].reads.len(), 1);
-    // One voter and the learner are no quorum of three.
+    // One of three voters plus a learner isn't a quorum.
     cluster.isolate(1);
     cluster.isolate(2);
     cluster.tick(60);
     assert_ne!(cluster.at(3).role(), Role::Leader);
-    // The learner forgets a leader from which it receives no messages.
+    // The learner forgets a leader that it no longer hears from.
     assert_eq!(cluster.at(4).leader_id(), ReplicaId::NONE);
     assert!(!cluster.at(4).can_read());
     assert_eq!(cluster.at(4).role(), Role::Follower);
 }
 
 #[test]
-fn second_change_of_members_is_refused_until_the_first_is_complete() {
+fn second_membership_change_is_rejected_until_the_first_is_complete() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.join(4, 14);
@@ -201,7 +201,7 @@ fn dead_voter_is_replaced_in_one_change_and_learns_of_it_later() {
     cluster.change(1, &replace(3, 4));
     assert_eq!(cluster.voters(1), [1, 2, 4]);
     assert!(cluster.at(1).membership().was_removed(13));
-    // The removed replica returns. Its elections fail and do not raise the term.
+    // When the removed replica reconnects, its campaigns fail without raising the term.
     let term = cluster.at(1).term();
     cluster.heal();
     cluster.tick(40);
@@ -222,7 +222,7 @@ fn removed_replica_stops_when_it_learns_of_the_removal() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.learner(1, 4);
-    // The leaving voter takes part in the joint configuration, so it learns of the change.
+    // The outgoing voter is part of the joint configuration, so it learns of the change.
     cluster.change(1, &replace(3, 4));
     cluster.propose_all(1, 1..=2);
     cluster.assert_converged();
@@ -268,7 +268,7 @@ fn next_leader_ends_a_joint_configuration() {
             assert_eq!(cluster.fatal(id), None);
         }
     }
-    assert!(joint > 0, "no crash fell into the state in between");
+    assert!(joint > 0, "no run crashed during the joint configuration");
 }
 
 #[test]
@@ -319,17 +319,18 @@ fn leader_that_removed_itself_stays_until_a_majority_knows() {
     while cluster.at(2).roles().voters_outgoing.is_empty() {
         cluster.deliver_some(1);
     }
-    // All replicas have the entry that ends the change, and none learns that it is committed.
+    // Every replica has the entry that leaves the joint configuration, but none learns that it
+    // committed.
     cluster.partitions.insert((3, 2));
     cluster.tick(3);
     cluster.heal();
     // Replica 1, which is being removed, becomes leader and completes the change.
-    let timeout_now = cluster.at(2).timeout_now().expect("it leads");
+    let timeout_now = cluster.at(2).timeout_now().expect("should be the leader");
     let to_first = Message {
         to: 1,
         ..timeout_now
     };
-    cluster.at(1).step(12, to_first).expect("is taken");
+    cluster.at(1).step(12, to_first).expect("is accepted");
     for _ in 0..DELIVERIES_MAX {
         if cluster.at(1).is_removed() {
             break;
@@ -340,7 +341,7 @@ fn leader_that_removed_itself_stays_until_a_majority_knows() {
     for id in [2, 3] {
         assert!(!cluster.at(id).membership().was_removed(11), "{id}");
     }
-    // Its last messages are lost, and all replicas restart from their disks.
+    // Drop replica 1's last messages and restart every replica from disk.
     cluster.in_flight.clear();
     for id in [1, 2, 3] {
         cluster.restart(id);
@@ -356,7 +357,7 @@ fn leader_that_removed_itself_stays_until_a_majority_knows() {
 }
 
 #[test]
-fn completed_change_of_members_survives_the_loss_of_the_leader() {
+fn completed_membership_change_survives_the_loss_of_the_leader() {
     let mut cluster = Cluster::new(2, 1_000, 100);
     cluster.elect(1);
     cluster.learner(1, 3);
@@ -376,7 +377,7 @@ fn completed_change_of_members_survives_the_loss_of_the_leader() {
         cluster.deliver_some(1);
     }
     assert_eq!(cluster.voters(1), [1, 2, 3]);
-    // The leader is lost with its disk and its last messages.
+    // Lose the leader permanently, along with its in-flight messages.
     cluster.isolate(1);
     cluster.in_flight.clear();
     for id in [2, 3] {
@@ -392,7 +393,7 @@ fn returning_replica_follows_a_leader_with_a_reused_id() {
     cluster.elect(1);
     cluster.learner(1, 4);
     cluster.isolate(4);
-    // Replica 2 is added again with a new disk while replica 4 is isolated, and becomes leader.
+    // While replica 4 is isolated, replica 2 is readmitted with a new disk and becomes the leader.
     cluster.change(1, &remove(2));
     cluster.join(2, 22);
     cluster.isolate(4);
@@ -401,12 +402,12 @@ fn returning_replica_follows_a_leader_with_a_reused_id() {
     cluster
         .at(1)
         .transfer_leadership(Some(ReplicaId(2)))
-        .expect("has it all");
+        .expect("transfer should start");
     cluster.wait_for_leader(&[2]);
     cluster.propose_all(2, 1..=2);
     cluster.heal();
     cluster.tick(30);
-    assert!(cluster.is_leader(2), "nothing is wrong with it");
+    assert!(cluster.is_leader(2), "replica 2 should still be the leader");
     assert_eq!(cluster.instances(4), 2);
     assert_eq!(
         cluster
@@ -423,8 +424,8 @@ fn returning_replica_votes_for_a_candidate_with_a_reused_id() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.isolate(3);
-    // Replica 2 is added again with a new disk while replica 3 is isolated. Then replica 1 is lost.
-    // Replicas 2 and 3 are a majority, and only replica 2 can lead.
+    // Replica 2 is readmitted with a new disk while replica 3 is isolated, and then replica 1
+    // fails. Replicas 2 and 3 form a majority, but only replica 2 is electable.
     cluster.join(4, 14);
     cluster.change(1, &add(4, 14));
     cluster.change(1, &replace(2, 4));
@@ -455,7 +456,7 @@ fn last_voter_knows_of_a_removal_before_the_removed_replica_does() {
         cluster.fatal(2),
         Some(&FatalError::Removed { id: ReplicaId(2) })
     );
-    // It must not need the vote of the removed replica.
+    // After a restart, replica 1 must not need the removed replica's vote.
     cluster.restart(1);
     cluster.wait_for_leader(&[1]);
     assert_eq!(cluster.voters(1), [1]);
@@ -468,7 +469,7 @@ fn reused_id_with_new_disk_is_accepted() {
     cluster.propose_all(1, 1..=15);
     cluster.isolate(3);
     cluster.tick(25);
-    // Its disk is lost. Messages from before that must not count for the new one.
+    // Replica 3 loses its disk. Its earlier messages must not be attributed to its replacement.
     let mut stale = Message::default();
     stale.set_msg_type(MessageType::MsgAppendResponse);
     stale.from = 3;
@@ -510,7 +511,7 @@ fn reused_id_with_new_disk_is_accepted() {
 }
 
 #[test]
-fn harmful_changes_of_members_are_refused_with_the_reason() {
+fn harmful_membership_changes_are_rejected_with_the_reason() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.tick(3);
@@ -559,7 +560,7 @@ fn harmful_changes_of_members_are_refused_with_the_reason() {
     cluster.tick(25);
     let lost = cluster
         .propose_change(1, &remove(3))
-        .expect_err("1 alone of two");
+        .expect_err("should lose quorum");
     assert!(lost.to_string().contains("replica 2"), "{lost}");
     let forced = Change::Remove {
         id: ReplicaId(3),
@@ -587,7 +588,7 @@ fn learner_is_promoted_only_when_it_has_caught_up_and_is_active() {
     cluster.propose_all(1, 1..=1_100);
     let behind = cluster
         .propose_change(1, &promote(2))
-        .expect_err("it lacks 1,100");
+        .expect_err("learner is 1,100 entries behind");
     let ChangeError::Behind {
         id: ReplicaId(2),
         behind,

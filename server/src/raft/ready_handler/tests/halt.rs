@@ -1,4 +1,4 @@
-//! Tests of a disk that fails while the replica runs, and works again later.
+//! Tests for disk failure and recovery in a running replica.
 
 use super::*;
 use crate::raft::error::FatalError;
@@ -18,14 +18,14 @@ impl TestCluster {
         set_broken(&self.disks[&id], is_broken);
     }
 
-    /// Proposes an instance at the leader, and waits until it is applied.
+    /// Registers an instance through the leader and waits until it's applied.
     fn propose(&mut self, leader: u64, instance: &str) {
         let mut response = propose(self.at(leader), instance);
         self.settle();
         assert!(matches!(response.try_recv(), Ok(Ok(_))));
     }
 
-    /// Advances the time until the replica takes part in consensus again.
+    /// Ticks until the replica rejoins consensus.
     fn wait_for_recovery(&mut self, id: u64) {
         for _ in 0..300 {
             self.tick();
@@ -41,7 +41,7 @@ impl TestCluster {
     }
 }
 
-/// Three replicas, `count` instances, and the id of the leader.
+/// Returns a three-replica cluster with `count` instances, and its leader's ID.
 fn with_instances(count: usize) -> (TestCluster, u64) {
     let mut cluster = TestCluster::new();
     let leader = cluster.leader();
@@ -54,13 +54,13 @@ fn with_instances(count: usize) -> (TestCluster, u64) {
 }
 
 #[test]
-fn failed_disk_of_the_leader_starts_an_election_at_once() {
+fn leader_disk_failure_triggers_an_immediate_election() {
     let (mut cluster, leader) = with_instances(3);
     let term = cluster.at(leader).status().term;
     cluster.break_disk(leader, true);
     let mut response = propose(cluster.at(leader), "i3");
-    // It was accepted, and may still be committed by the next leader.
-    let unknown = response.try_recv().expect("is answered");
+    // The proposal was accepted, so the next leader may still commit it.
+    let unknown = response.try_recv().expect("has a result");
     assert!(matches!(unknown, Err(ProposeError::Unknown { .. })));
 
     let status = cluster.at(leader).status();
@@ -70,7 +70,7 @@ fn failed_disk_of_the_leader_starts_an_election_at_once() {
     assert!(message.contains("memory"), "{message}");
     assert!(message.contains("input/output error"), "{message}");
 
-    // Another replica leads before the next tick.
+    // A new leader is elected without any ticks.
     cluster.settle();
     let others = cluster.others(leader);
     let next = cluster.at(others[0]).status().leader_id;
@@ -80,35 +80,35 @@ fn failed_disk_of_the_leader_starts_an_election_at_once() {
 }
 
 #[test]
-fn replica_with_failed_disk_serves_reads_and_refuses_changes() {
+fn replica_with_failed_disk_serves_reads_and_rejects_changes() {
     let (mut cluster, leader) = with_instances(3);
     let broken = cluster.others(leader)[0];
     cluster.break_disk(broken, true);
     let mut waiting = read(cluster.at(broken));
     cluster.propose(leader, "i3");
     assert!(cluster.at(broken).status().halted.is_some());
-    // The read has a result from before the disk failed, or an error.
+    // The pending read either completed before the failure or returned an error.
     assert!(waiting.try_recv().is_ok());
 
-    let rejected = read(cluster.at(broken)).try_recv().expect("is answered");
+    let rejected = read(cluster.at(broken)).try_recv().expect("has a result");
     let Err(ProposeError::Halted { reason }) = rejected else {
         panic!("{rejected:?}");
     };
     assert!(reason.contains("input/output error"), "{reason}");
     assert_eq!(instances(cluster.at(broken)), 3);
 
-    // It learns the current leader, so that keepalives can be forwarded.
+    // The halted replica still tracks the leader so that it can forward keepalives.
     cluster.tick();
     cluster.tick();
     let status = cluster.at(broken).status();
     assert_eq!(status.leader(), Some(ReplicaId(leader)));
-    assert!(!status.has_leader(), "what it serves may be old");
+    assert!(!status.has_leader(), "reads should be marked as stale");
     let rejected = propose(cluster.at(broken), "i4").try_recv();
     assert!(
         matches!(rejected, Ok(Err(ProposeError::Halted { .. }))),
         "{rejected:?}"
     );
-    // It forgets the leader when no more messages come.
+    // The halted replica forgets the leader once messages stop arriving.
     for _ in 0..30 {
         cluster.at(broken).round([], 1).expect("works");
     }
@@ -116,7 +116,7 @@ fn replica_with_failed_disk_serves_reads_and_refuses_changes() {
 }
 
 #[test]
-fn replica_catches_up_when_its_disk_works_and_shows_nothing_older() {
+fn recovered_replica_catches_up_without_publishing_older_state() {
     let (mut cluster, leader) = with_instances(5);
     let broken = cluster.others(leader)[0];
     let before = cluster.at(broken).status();
@@ -150,10 +150,10 @@ fn replica_catches_up_when_its_disk_works_and_shows_nothing_older() {
     assert_eq!(instances(cluster.at(broken)), 7);
 }
 
-/// All applied entries are in the log on disk, but the commit index on disk is a little older. So
-/// the replica cannot apply all of them again at once.
+/// Every applied entry is on disk, but the persisted commit index lags slightly, so the replica
+/// can't immediately reapply them all.
 #[test]
-fn readers_keep_the_old_registry_until_the_returned_replica_has_caught_up() {
+fn readers_keep_the_old_registry_until_a_recovered_replica_catches_up() {
     let (mut cluster, leader) = with_instances(5);
     let broken = cluster.others(leader)[0];
     cluster.break_disk(broken, true);
@@ -170,7 +170,7 @@ fn readers_keep_the_old_registry_until_the_returned_replica_has_caught_up() {
     assert_eq!(instances(cluster.at(broken)), 5);
     assert_eq!(cluster.published(broken).last(), Some(&5));
 
-    // It fails again before it has caught up.
+    // Fail the disk again before the replica has caught up.
     cluster.break_disk(broken, true);
     cluster.propose(leader, "i6");
     assert!(cluster.at(broken).status().halted.is_some());
@@ -186,7 +186,7 @@ fn readers_keep_the_old_registry_until_the_returned_replica_has_caught_up() {
 }
 
 #[test]
-fn single_replica_leads_again_when_the_full_disk_has_room() {
+fn single_replica_recovers_once_disk_space_is_freed() {
     let disk = Disk::default();
     let mut handler = handler_on(&disk, 1, 1);
     assert!(matches!(propose(&mut handler, "i0").try_recv(), Ok(Ok(_))));
@@ -210,7 +210,7 @@ fn single_replica_leads_again_when_the_full_disk_has_room() {
 }
 
 #[test]
-fn full_disk_is_not_taken_for_working_when_files_can_be_opened() {
+fn replica_stays_halted_while_the_disk_is_readable_but_full() {
     let disk = Disk::default();
     let mut handler = handler_on(&disk, 1, 1);
     disk.set_free_space(0);
@@ -223,12 +223,12 @@ fn full_disk_is_not_taken_for_working_when_files_can_be_opened() {
         handler.round([], 1).expect("works");
         assert!(handler.status().halted.is_some());
     }
-    // The interval still grows, because the disk did not work in between.
+    // The backoff keeps growing because no attempt succeeded.
     assert_eq!(handler.parts().store.reopened, 6);
 }
 
 #[test]
-fn failed_disk_is_tried_at_increasing_intervals() {
+fn failed_disk_is_retried_with_backoff() {
     let (mut cluster, leader) = with_instances(1);
     cluster.break_disk(leader, true);
     drop(propose(cluster.at(leader), "i1"));
@@ -260,7 +260,7 @@ fn disk_that_lost_durable_data_stops_the_replica() {
             old
         });
         let error = (0..20).find_map(|_| handler.round([], 1).err());
-        let error = error.expect("does not go on");
+        let error = error.expect("replica should stop");
         if forgets_all {
             assert!(matches!(error, FatalError::Storage(_)), "{error}")
         } else {
@@ -272,7 +272,7 @@ fn disk_that_lost_durable_data_stops_the_replica() {
     }
 }
 
-/// The leader may count an entry as committed that this replica has stored and not yet applied.
+/// The leader may have committed an entry that this replica has stored but not yet applied.
 #[test]
 fn disk_that_lost_an_acknowledged_entry_stops_the_replica() {
     let (mut cluster, leader) = with_instances(2);

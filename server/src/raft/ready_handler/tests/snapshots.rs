@@ -1,4 +1,4 @@
-//! Tests of snapshots that are taken and sent while there are writes.
+//! Tests for snapshots taken concurrently with writes.
 
 use trimtab_registry::command::Command;
 use trimtab_registry::instance::Metadata;
@@ -6,7 +6,7 @@ use trimtab_registry::instance::Metadata;
 use super::super::super::snapshot::SnapshotTask;
 use super::*;
 
-/// A registration of nearly 4 KiB.
+/// Returns a registration of nearly 4 KiB.
 fn large_command(number: usize) -> Command {
     let mut command = register("catalog", &format!("i{number}"));
     if let Command::Register(register) = &mut command {
@@ -26,12 +26,12 @@ fn propose_all(handler: &mut TestHandler, numbers: std::ops::Range<usize>) {
         .unzip();
     handler.round(inputs, 0).expect("works");
     for mut response in responses {
-        let response = response.try_recv().expect("is answered");
+        let response = response.try_recv().expect("has a result");
         assert!(response.expect("is applied").result.is_ok());
     }
 }
 
-/// A single replica with some megabytes of state, and the task that writes its snapshot.
+/// Returns a single replica with a few megabytes of state, and its pending snapshot task.
 fn with_task(disk: &Disk) -> (TestHandler, SnapshotTask) {
     let mut handler = handler_with(disk, 1, 1, 700);
     for start in (0..800).step_by(200) {
@@ -43,7 +43,7 @@ fn with_task(disk: &Disk) -> (TestHandler, SnapshotTask) {
 }
 
 #[test]
-fn writes_go_on_while_snapshot_is_written() {
+fn snapshot_does_not_block_writes() {
     let disk = Disk::default();
     let (mut handler, task) = with_task(&disk);
     let index = handler.status().applied;
@@ -56,15 +56,15 @@ fn writes_go_on_while_snapshot_is_written() {
     assert_eq!(status.snapshot_index, index);
     assert!(status.snapshot_bytes > 2 << 20);
     let saved = handler.parts().store.load().expect("loads");
-    let saved = saved.expect("is there");
-    assert_eq!(saved.base.index, index - 10, "some are kept before it");
+    let saved = saved.expect("exists");
+    assert_eq!(saved.base.index, index - 10, "trailing entries should be kept");
     let last = saved.entries.last().map(|entry| entry.index);
     assert_eq!(last, Some(status.applied));
     assert!(handler.due_snapshot_task().is_none(), "few entries since");
 }
 
 #[test]
-fn disk_failure_during_a_snapshot_only_ends_the_attempt() {
+fn snapshot_is_retried_after_a_disk_failure() {
     for is_written_before in [false, true] {
         let disk = Disk::default();
         let (mut handler, task) = with_task(&disk);

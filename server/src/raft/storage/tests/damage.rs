@@ -1,4 +1,4 @@
-//! Tests of damaged files and incomplete copies: the replica refuses them and does not change them.
+//! Tests that damaged files and incomplete copies are rejected and left unmodified.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::raft::storage::salvage::salvage;
 
 type Image = BTreeMap<String, Vec<u8>>;
 
-/// The files of a directory with several segments.
+/// Returns the files of an intact, multi-segment data directory.
 fn intact() -> Image {
     let disk = Disk::default();
     let storage = populate(open_on(&disk).expect("opens"));
@@ -18,7 +18,7 @@ fn intact() -> Image {
     files
 }
 
-/// Whether a replica refuses to start on these files. If it starts, nothing may be missing.
+/// Returns whether these files are rejected. If they load, asserts that no data is missing.
 fn is_rejected(files: Image, case: &str) -> bool {
     let disk = Disk::default();
     disk.replace(files.clone());
@@ -57,7 +57,7 @@ fn any_changed_byte_is_detected_or_harmless() {
 }
 
 #[test]
-fn file_that_is_missing_or_cut_short_is_noticed() {
+fn missing_or_truncated_file_is_detected() {
     let intact = intact();
     for (name, bytes) in &intact {
         let mut files = intact.clone();
@@ -72,14 +72,14 @@ fn file_that_is_missing_or_cut_short_is_noticed() {
 }
 
 #[test]
-fn error_for_damage_names_the_place_and_the_next_step() {
+fn damage_error_includes_the_location_and_next_step() {
     let disk = Disk::default();
     drop(populate(open_on(&disk).expect("opens")));
     let mut files = disk.files();
     let (name, newest) = files
         .iter_mut()
         .rfind(|(name, _)| name.ends_with(".wal"))
-        .expect("is there");
+        .expect("exists");
     newest[700] ^= 1;
     let name = name.clone();
     disk.replace(files);
@@ -95,7 +95,7 @@ fn error_for_damage_names_the_place_and_the_next_step() {
 }
 
 #[test]
-fn any_damaged_record_is_salvaged_completely_only_if_the_snapshot_covers_it() {
+fn salvage_is_complete_only_if_the_snapshot_covers_the_damage() {
     let directory = tempfile::tempdir().expect("tempdir");
     let mut storage = bootstrapped(directory.path());
     let file = storage.snapshot_files().write(&snapshot(5, 2, 10));
@@ -103,7 +103,8 @@ fn any_damaged_record_is_salvaged_completely_only_if_the_snapshot_covers_it() {
     let compacted = storage.compact(file.expect("writes"), base, &hard_state(2, 5));
     compacted.expect("compacts");
     drop(storage);
-    // Its sectors: the head, a round without entries, the entries 2 to 9, and the end.
+    // This segment has one sector each for the header, an empty round, entries 2 to 9 and the end
+    // record.
     let older = directory.path().join("00000002.wal");
     let intact = std::fs::read(&older).expect("reads");
     for sector in 0..=10_u64 {
@@ -120,7 +121,7 @@ fn any_damaged_record_is_salvaged_completely_only_if_the_snapshot_covers_it() {
 }
 
 #[test]
-fn directory_without_log_is_not_taken_for_new() {
+fn directory_with_a_missing_log_is_not_treated_as_new() {
     let files: Image = intact()
         .into_iter()
         .filter(|(name, _)| !name.ends_with(".wal"))

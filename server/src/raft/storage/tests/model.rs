@@ -1,5 +1,4 @@
-//! Random rounds with disk failures and power losses: each round is on disk completely, or not at
-//! all.
+//! A property test checking that rounds are atomic under disk failures and power loss.
 
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -8,18 +7,18 @@ use super::*;
 
 #[derive(Debug, Clone)]
 enum Action {
-    /// Replaces some entries that are not committed, and adds others.
+    /// Overwrites some uncommitted entries and appends new ones.
     Append { replaced: u64, count: u64 },
-    /// A snapshot that this replica took.
+    /// Takes a local snapshot.
     Compact { trailing: u64, length: usize },
-    /// A snapshot from the leader.
+    /// Installs a snapshot from the leader.
     Install { ahead: u64, count: u64 },
 }
 
 #[derive(Debug, Clone)]
 struct Step {
     action: Action,
-    /// Number of operations after which the disk or the power fails.
+    /// Number of operations before the disk fails or loses power.
     fails_after: Option<u64>,
     is_power_loss: bool,
     is_kept: Vec<bool>,
@@ -52,7 +51,7 @@ fn last_index(saved: &PersistedState) -> u64 {
     saved.base.index + saved.entries.len() as u64
 }
 
-/// The expected state after an action.
+/// Returns the expected state after an action.
 fn after(action: &Action, before: &PersistedState) -> PersistedState {
     let mut saved = before.clone();
     let last = last_index(before);

@@ -1,7 +1,6 @@
-//! Switches on the Lua filter that reports the details of calls, on the routes that need it.
+//! Enables the Lua filter for detailed request statistics on the routes that need it.
 //!
-//! The filter is disabled in the listener, because a change of the listener would drain its
-//! connections.
+//! The filter is toggled per route because changing the listener would drain its connections.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +16,7 @@ use crate::adapters::xds::resources::listeners::to_struct;
 use crate::adapters::xds::resources::{LUA_PER_ROUTE, matchers};
 use crate::adapters::xds::routing::Details;
 
-/// Changes the routes of one virtual host.
+/// Enables the filter on a virtual host's routes as needed.
 pub(super) fn add(routes: &mut Vec<Route>, host: Host<'_>) {
     if host.routing.details != Details::None {
         for route in routes {
@@ -26,7 +25,7 @@ pub(super) fn add(routes: &mut Vec<Route>, host: Host<'_>) {
         return;
     }
 
-    // The status of gRPC-web is in the body, so these calls always need the filter.
+    // gRPC-Web carries its status in the body, so those requests always need the filter.
     let prefix = HeaderMatchSpecifier::PrefixMatch("application/grpc-web".to_owned());
     let is_web = matchers::header("content-type", prefix).headers;
 
@@ -43,7 +42,7 @@ pub(super) fn add(routes: &mut Vec<Route>, host: Host<'_>) {
 }
 
 fn enable(route: &mut Route, host: Host<'_>) {
-    // The scripts keep the services apart by this name.
+    // The Lua scripts key their per-service state by route name.
     host.service.clone_into(&mut route.name);
     route.typed_per_filter_config = config(&json!({}));
 
@@ -65,7 +64,7 @@ fn enable(route: &mut Route, host: Host<'_>) {
     }
 }
 
-/// The script reads `context` with `filterContext`.
+/// Builds the per-route filter config. The script reads `context` through `filterContext`.
 fn config(context: &Value) -> BTreeMap<String, prost_types::Any> {
     let config = LuaPerRoute {
         source_code: None,

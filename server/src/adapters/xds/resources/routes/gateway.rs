@@ -1,4 +1,4 @@
-//! The virtual hosts of a gateway: an Envoy behind the Kubernetes Services of one namespace.
+//! Virtual hosts for a gateway, the Envoy that sits behind a namespace's Kubernetes Services.
 
 use http::StatusCode;
 use trimtab_proto::xds::v1::header_matcher::HeaderMatchSpecifier;
@@ -10,7 +10,8 @@ use super::{Host, direct_response, service_host, with_settings};
 use crate::adapters::xds::edge_config::EdgeConfig;
 use crate::adapters::xds::resources::matchers;
 
-/// The path of the readiness probe. A route answers it, so a gateway without routes is not ready.
+/// The readiness probe path. A route serves it, so the gateway isn't ready until it has received
+/// its routes.
 const READY_PATH: &str = "/trimtab/ready";
 
 pub(super) fn virtual_hosts(
@@ -23,7 +24,8 @@ pub(super) fn virtual_hosts(
     public.chain(internal).chain([unknown(namespace)]).collect()
 }
 
-/// Takes each form of the DNS name of a Service, in any cluster domain.
+/// Builds the in-cluster virtual host, which matches every form of the Service's DNS name in any
+/// cluster domain.
 fn internal(host: Host<'_>, namespace: &Namespace, edge: &EdgeConfig) -> VirtualHost {
     let mut internal = with_settings(service_host(host), host, edge);
     let names = ["", ".svc", ".svc.*"].map(|end| format!("{}.{namespace}{end}", host.service));
@@ -32,18 +34,23 @@ fn internal(host: Host<'_>, namespace: &Namespace, edge: &EdgeConfig) -> Virtual
     internal
 }
 
-/// A visitor chooses the `Host` header. The answer is the same for internal and for unknown hosts,
-/// so that it does not show which services exist.
+/// Builds a route that rejects requests from the ingress port.
+///
+/// External clients control the `Host` header, so internal and unknown hosts return the same
+/// response to avoid revealing which services exist.
 fn reject_ingress() -> Route {
     let is_present = HeaderMatchSpecifier::PresentMatch(true);
     direct_response(
         matchers::header(matchers::INGRESS_HEADER, is_present),
         StatusCode::NOT_FOUND,
-        "this port serves only the hosts in gateway.hosts\n",
+        "unknown host: this port only serves the hosts listed in gateway.hosts\n",
     )
 }
 
-/// A visitor must not choose a bucket, here or in the services behind this one.
+/// Builds the virtual host for a service's public hostnames, if it has any.
+///
+/// The bucket header is ignored and stripped, so that external clients can't pick a release of this
+/// service or its dependencies.
 fn public(host: Host<'_>, edge: &EdgeConfig) -> Option<VirtualHost> {
     let domains: Vec<String> = edge
         .hosts
@@ -79,9 +86,9 @@ fn unknown(namespace: &Namespace) -> VirtualHost {
     };
 
     let reason = format!(
-        "this Trimtab gateway chooses the service by the Host header, and namespace {namespace} \
-         has no such service. Use the name in the label trimtab/service of its Pods, not an IP \
-         address. Add other names to gateway.hosts of the chart\n"
+        "Trimtab gateway: the Host header does not match any service in namespace {namespace}. \
+         Use the name from the Pods' trimtab/service label rather than an IP address, or add the \
+         hostname to gateway.hosts in the Helm chart\n"
     );
     VirtualHost {
         name: "trimtab:unknown".to_owned(),

@@ -1,17 +1,17 @@
-//! grpc-go gets a route with a new cluster in two steps.
+//! Tests that new clusters are announced to grpc-go before they receive traffic.
 
 use super::caller::{Caller, ClientKind};
 use super::{START, publish, synced_client, weights};
 use crate::adapters::xds::stream::Stream;
 use crate::callers::views::fallback::testing::Catalog;
 
-/// Delivers one message. The replica answers as early as it can.
+/// Advances by one message, letting the replica respond as early as possible.
 fn step(caller: &mut Caller) -> bool {
     caller.respond(START) || caller.send(START) || caller.receive()
 }
 
 #[test]
-fn no_call_fails_and_only_the_final_route_is_confirmed_wherever_the_stream_breaks() {
+fn reconnect_at_any_step_causes_no_failures_or_early_acks() {
     let switch: &[_] = &[("v2", 10_000)];
     let canary: &[_] = &[("v1", 9_900), ("v2", 100)];
     for (target, breaks_at) in (0..30).flat_map(|at| [(switch, at), (canary, at)]) {
@@ -40,7 +40,7 @@ fn no_call_fails_and_only_the_final_route_is_confirmed_wherever_the_stream_break
 }
 
 #[test]
-fn rollback_follows_at_any_step_of_a_switch() {
+fn rollback_succeeds_at_any_step_of_a_switch() {
     for steps in 0..30 {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
         let mut caller = synced_client(ClientKind::Go, &catalog);
@@ -60,7 +60,7 @@ fn rollback_follows_at_any_step_of_a_switch() {
 }
 
 #[test]
-fn canary_never_gets_all_calls_of_a_caller_that_connects_again() {
+fn reconnect_never_sends_all_traffic_to_canary() {
     let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
     catalog.set_weights(&[("v1", 9_900), ("v2", 100)]);
     let mut caller = synced_client(ClientKind::Go, &catalog);

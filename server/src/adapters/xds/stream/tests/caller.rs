@@ -1,5 +1,4 @@
-//! A simulated xDS client: it accepts responses, subscribes to the resources that they name, and
-//! uses them.
+//! A simulated xDS client that applies responses and subscribes to the resources they reference.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -19,15 +18,15 @@ use crate::adapters::xds::names::Type;
 /// How a client subscribes to clusters.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum ClientKind {
-    /// Subscribes to all clusters, and uses a route at once.
+    /// Subscribes to all clusters and applies routes immediately.
     Envoy,
-    /// Subscribes to the clusters in a route, and uses the route when it has them.
+    /// Subscribes to a route's clusters and applies the route once they arrive.
     Grpc,
-    /// As `Grpc`. But calls fail if they go to a cluster that the route before did not name.
+    /// Like `Grpc`, but fails requests to any cluster that the previous route didn't reference.
     Go,
 }
 
-/// A client, its stream, and the messages between them.
+/// A client, its server-side stream and the messages in flight between them.
 pub(super) struct Caller {
     client_kind: ClientKind,
     pub(super) stream: Stream,
@@ -35,15 +34,15 @@ pub(super) struct Caller {
     responses: VecDeque<DiscoveryResponse>,
     last_response: BTreeMap<Type, (String, String)>,
     requested: BTreeMap<Type, BTreeSet<String>>,
-    /// Its clusters, with the addresses in them.
+    /// Each cluster's endpoint ports, or `None` until its endpoints arrive.
     pub(super) clusters: BTreeMap<String, Option<BTreeSet<u32>>>,
     pending_route: BTreeMap<String, u32>,
-    /// The announced clusters of the pending route.
+    /// The clusters announced by the pending route.
     pending_announced: BTreeSet<String>,
-    /// All clusters that the route in use names.
+    /// Every cluster that the active route references.
     named: BTreeSet<String>,
     pub(super) has_failed_requests: bool,
-    /// Clusters with calls that wait for a connection.
+    /// Clusters that have requests waiting for a connection.
     waiting: BTreeSet<String>,
     /// The route in use.
     pub(super) route: BTreeMap<String, u32>,
@@ -83,7 +82,7 @@ impl Caller {
         caller
     }
 
-    /// Reconnects to another replica with its current resources.
+    /// Reconnects to another replica, keeping the client's current resources.
     pub(super) fn reconnect(&mut self, stream: Stream) {
         self.stream = stream;
         self.requests.clear();
@@ -93,7 +92,7 @@ impl Caller {
             nonce.clear();
         }
         let mut requested = Vec::from_iter(self.requested.clone());
-        // grpc-go uses any order. This is the worst one.
+        // grpc-go resubscribes in arbitrary order, so simulate the worst case.
         if self.client_kind == ClientKind::Go {
             requested.reverse();
         }
@@ -109,7 +108,7 @@ impl Caller {
         };
         self.stream
             .handle_request(now, request)
-            .expect("nothing against it");
+            .expect("request should be valid");
         self.listen();
         true
     }
@@ -166,13 +165,13 @@ impl Caller {
         response
     }
 
-    /// Starts calls to these clusters that are not sent yet.
+    /// Sets the clusters that have requests waiting for a connection.
     pub(super) fn wait_for(&mut self, clusters: &[&str]) {
         self.waiting = clusters.iter().map(|name| (*name).to_owned()).collect();
         self.activate_route();
     }
 
-    /// Whether each cluster that can get calls has endpoints.
+    /// Returns whether every cluster in the active route has endpoints.
     pub(super) fn can_call(&self) -> bool {
         let has_endpoints = |name: &String| {
             let addresses = self.clusters.get(name).and_then(Option::as_ref);
@@ -230,7 +229,7 @@ impl Caller {
     fn apply_endpoints(&mut self, response: &DiscoveryResponse) {
         for any in &response.resources {
             let last_sent = ClusterLoadAssignment::decode(any.value.clone()).expect("endpoints");
-            // Other priorities belong to other groups.
+            // Ignore lower priorities, which hold fallbacks from other groups.
             let primary = last_sent
                 .endpoints
                 .iter()
@@ -285,7 +284,8 @@ impl Caller {
         }
     }
 
-    /// Uses the newest route as soon as the client has its clusters.
+    /// Activates the pending route: immediately for Envoy, or once its clusters have arrived for
+    /// gRPC.
     fn activate_route(&mut self) {
         if self.client_kind == ClientKind::Envoy {
             self.route = self.pending_route.clone();
@@ -314,7 +314,7 @@ impl Caller {
     }
 }
 
-/// The node of an Envoy at the edge. gRPC clients ignore the metadata.
+/// Builds a node with edge Envoy metadata, which has no effect for gRPC clients.
 fn node(client_kind: ClientKind) -> Node {
     let value = |kind| Value { kind: Some(kind) };
     let listen = value(Kind::StringValue("127.0.0.1:8080".to_owned()));
