@@ -1,8 +1,8 @@
-//! Calls the demo service ten times a second and says which group answered.
+//! Calls the demo service ten times a second and prints which group responded.
 //!
 //! `cargo run --example caller`
 
-#![allow(clippy::print_stdout, reason = "an example talks to a person")]
+#![allow(clippy::print_stdout, reason = "this example prints its results")]
 
 use std::error::Error;
 use std::time::Duration;

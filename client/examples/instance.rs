@@ -1,5 +1,4 @@
-//! Serves the demo service as one instance of a group, until SIGTERM, Ctrl-C, or until its group is
-//! torn down.
+//! Runs one instance of the demo service until SIGTERM, Ctrl-C or its group's teardown.
 //!
 //! `TRIMTAB_GROUP=v1 cargo run --example instance`
 

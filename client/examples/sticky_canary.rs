@@ -1,11 +1,11 @@
-//! Calls the demo service for some users. Each user's calls go to one release during a rollout.
+//! Simulates users of the demo service, keeping each user on one release during a rollout.
 //!
 //! `cargo run --example sticky_canary`
 //!
-//! Shift the route while it runs, for example with `trimtab shift catalog v1=90
-//! v2=10` and then `v1=50 v2=50`: users go over to v2 and none comes back.
+//! While it runs, try `trimtab shift catalog v1=90 v2=10` and then `v1=50 v2=50`. Users move to v2
+//! as its weight grows, and none of them move back.
 
-#![allow(clippy::print_stdout, reason = "an example talks to a person")]
+#![allow(clippy::print_stdout, reason = "this example prints its results")]
 
 use std::error::Error;
 use std::time::Duration;
@@ -31,8 +31,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
             let mut request = Request::new(GetItemRequest {
                 item_id: user as u64,
             });
-            // Services that this one calls can go on with the bucket: it is in
-            // the header `trimtab-bucket`.
+            // The key's bucket is sent in the `trimtab-bucket` header, so the server can propagate
+            // it to its own dependencies.
             request
                 .extensions_mut()
                 .insert(StickyKey::new(format!("user {user}")));

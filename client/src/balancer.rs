@@ -1,4 +1,4 @@
-//! The `tower::Service` that sends each call to an endpoint of a service.
+//! A `tower::Service` that load balances gRPC requests across a service's instances.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -25,42 +25,45 @@ use crate::error::Error;
 use crate::service::ServiceChannel;
 use crate::tls::PeerVerification;
 
-/// A warning is logged when the registry has not answered for this time.
+/// How long to wait for the registry before logging a warning.
 const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// How long `connect` waits for the registry. gRPC gives a connection the same time.
+/// How long `connect` waits for the registry. Matches gRPC's connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Calls one service. Cheap to clone. Give it to a client that tonic generated, in place of a
-/// `Channel`.
+/// A load-balanced gRPC channel to one service.
 ///
-/// Each call goes to a connected endpoint. The weights of the route choose the group, the route's
-/// policy chooses the endpoint within it. When no endpoint of a group with weight is connected, its
-/// calls go to the other groups with weight, then to groups in standby, then to dark groups.
+/// Pass a `Balancer` to a tonic-generated client in place of a `Channel`. It's cheap to clone, and
+/// balancers from the same [`Client`](crate::Client) share connections if they have the same
+/// service and connection settings.
 ///
-/// All balancers of a service that one [`Client`](crate::Client) created share their connections.
-/// `poll_ready` is always ready. [`BalancerBuilder::wait_for_ready`] sets what happens when no
-/// endpoint is connected.
+/// For each request, the route's weights select a group and its policy selects a connected instance
+/// in that group. If a group is unreachable, its traffic fails over to the other weighted groups,
+/// and then according to the route's [`FallbackPolicy`](crate::policy::FallbackPolicy).
+///
+/// `poll_ready` always reports ready. Use [`BalancerBuilder::wait_for_ready`] to control what
+/// happens when no instance is connected.
 #[derive(Clone)]
 pub struct Balancer {
     channel: Arc<ServiceChannel>,
     options: CallOptions,
 }
 
-/// The origin of the routes in use.
+/// Where a balancer's current view came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ViewSource {
     /// The registry.
     Registry,
-    /// The cache of an earlier process. The registry has not answered since this process started.
-    /// See [`ClientBuilder::cache_dir`](crate::ClientBuilder::cache_dir).
+    /// The disk cache, because the registry hasn't responded since this process started. See
+    /// [`ClientBuilder::cache_dir`](crate::ClientBuilder::cache_dir).
     Disk,
+    /// Addresses set with
     /// [`ClientBuilder::static_addresses`](crate::ClientBuilder::static_addresses).
     Static,
 }
 
-/// Settings of a [`Balancer`]. Created by [`Client::service`](crate::Client::service).
+/// Configures a [`Balancer`]. Created by [`Client::service`](crate::Client::service).
 #[derive(Clone)]
 #[must_use = "call connect_lazy() or connect() to get the balancer"]
 pub struct BalancerBuilder {
@@ -76,17 +79,17 @@ pub struct BalancerBuilder {
 // === impl Balancer ===
 
 impl Balancer {
-    /// The name of the service.
+    /// Returns the service name.
     pub fn service_name(&self) -> &str {
         self.channel.service()
     }
 
-    /// The revision of the route in use; 0 before the first route is known.
+    /// Returns the current view's revision, or 0 before the first view arrives.
     pub fn revision(&self) -> u64 {
         self.channel.revision()
     }
 
-    /// The origin of the route in use; `None` before the first route is known.
+    /// Returns where the current view came from, or `None` before the first view arrives.
     pub fn source(&self) -> Option<ViewSource> {
         let source = self.channel.subscription().view_state().borrow().source();
         if source == Source::Static {
@@ -98,8 +101,9 @@ impl Balancer {
         }
     }
 
-    /// Reports for each instance whether it takes calls now, and why not. Print the result as a
-    /// table.
+    /// Returns a snapshot showing which instances receive traffic, and why the others don't.
+    ///
+    /// The result displays as a table.
     pub fn explain(&self) -> Explanation {
         self.channel.explain()
     }
@@ -147,52 +151,60 @@ impl BalancerBuilder {
         }
     }
 
-    /// Lets calls wait until an endpoint is connected, as gRPC's wait-for-ready does. Such calls
-    /// should have a deadline.
+    /// Sets whether requests wait for a connected instance, like gRPC's wait-for-ready.
     ///
-    /// By default a call fails at once with `UNAVAILABLE` when no endpoint can be reached. It only
-    /// waits while connections are being opened, or while all endpoints have as many calls as they
-    /// allow. At most 10,000 calls wait.
+    /// By default, a request fails immediately with `UNAVAILABLE` if no instance is reachable. It
+    /// only waits while connections are being established or every instance is at its concurrency
+    /// limit.
+    ///
+    /// If you enable this, also set a deadline. At most 10,000 requests can wait at a time.
     pub fn wait_for_ready(mut self, wait: bool) -> Self {
         self.options.wait_for_ready = wait;
         self
     }
 
-    /// Marks all calls as idempotent: to process a call twice has the same effect as once.
-    /// Idempotent calls are retried by the default [`RetryPolicy`], or by the policy of
-    /// [`retry`](Self::retry). [`Idempotent`](crate::Idempotent) marks one request.
+    /// Marks every request as idempotent, meaning that it's safe to process more than once.
+    ///
+    /// Idempotent requests are retried according to the [`RetryPolicy`], which you can customize
+    /// with [`retry`](Self::retry). To mark individual requests, use
+    /// [`Idempotent`](crate::Idempotent).
     pub fn idempotent(mut self, idempotent: bool) -> Self {
         self.options.idempotent = idempotent;
         self
     }
 
-    /// Sets how idempotent calls are retried. It does not mark calls as idempotent.
+    /// Sets the retry policy for idempotent requests. This doesn't mark any request as idempotent.
     pub fn retry(mut self, policy: RetryPolicy) -> Self {
         self.options.retry = Arc::new(policy);
         self.has_retry_policy = true;
         self
     }
 
-    /// Hedges idempotent calls. If there is no response after this time, the call is also sent to
-    /// another endpoint. This is repeated after the same time. The first response is used. The
-    /// [`RetryPolicy`] limits the attempts. Default: off.
+    /// Enables hedging for idempotent requests. Disabled by default.
+    ///
+    /// Each time `delay` passes without a response, the request is also sent to another instance,
+    /// and the first response wins. The [`RetryPolicy`] limits the number of attempts.
     pub fn hedge_after(mut self, delay: Duration) -> Self {
         self.options.hedge_after = Some(delay);
         self
     }
 
-    /// The time limit of each call, for the whole response. An earlier deadline of the call itself
-    /// applies instead. Default: no limit. The instance receives the remaining time as
-    /// `grpc-timeout`.
+    /// Sets a timeout for each request, including its response body. There is none by default.
+    ///
+    /// If a request has its own deadline, the earlier one applies. The remaining time is sent to
+    /// the instance in the `grpc-timeout` header.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = Some(timeout);
         self
     }
 
-    /// Whether requests may be forwarded from end users, who mustn't be able to make an instance
-    /// look unhealthy. If so, a request's `grpc-timeout` header is dropped, and a gRPC request that
-    /// times out or gets no successful response while its request stream is stalled doesn't count
-    /// as an error.
+    /// Sets whether requests may have been forwarded from end users.
+    ///
+    /// End users mustn't be able to make an instance look unhealthy, so when this is enabled:
+    ///
+    /// - A request's `grpc-timeout` header is dropped.
+    /// - If a gRPC request times out or gets no successful response while its request stream is
+    ///   stalled, it doesn't count as an error.
     ///
     /// The default is `false` for a [`Balancer`], because tonic's `Request::set_timeout` uses that
     /// header, and `true` for an [HTTP client](crate::http_client).
@@ -202,24 +214,26 @@ impl BalancerBuilder {
         self
     }
 
-    /// Sends an HTTP/2 ping on each connection at this interval. A connection without an answer for
-    /// 20 seconds is closed. Default: no pings.
+    /// Enables HTTP/2 keepalive pings at the given interval. Disabled by default.
     ///
-    /// gRPC servers in C++, Python, Go and Java close a connection with `too_many_pings` when pings
-    /// come more often than every 5 minutes, unless they are configured otherwise. Lost machines
-    /// and stuck processes are noticed without pings. Use pings where a proxy closes idle
-    /// connections.
+    /// Pings are only sent while requests are in flight, and the connection is closed if one goes
+    /// unanswered for 20 seconds. Use them if a proxy closes connections that carry no data. They
+    /// aren't needed to detect dead hosts or hung processes.
+    ///
+    /// By default, gRPC servers in C++, Python, Go and Java close the connection with
+    /// `too_many_pings` if pinged more often than every 5 minutes.
     pub fn keepalive_time(mut self, interval: Duration) -> Self {
         self.keepalive = Some(interval);
         self
     }
 
-    /// Uses TLS for all instances of the service, whose certificates this CA has signed. `file` has
-    /// one or more CAs in PEM format. It may change. The certificates must be valid for
-    /// `server_name`. This process sends no certificate.
+    /// Requires TLS for every instance, verifying certificates against a custom CA.
     ///
-    /// Not needed for instances with a certificate of Trimtab. They prove the identity that
-    /// registered them.
+    /// `file` contains one or more PEM-encoded CA certificates and can be replaced at runtime.
+    /// Instance certificates must be valid for `server_name`. No client certificate is sent.
+    ///
+    /// You don't need this for instances with Trimtab certificates, which are verified against the
+    /// identity that registered them.
     pub fn tls_ca(mut self, file: impl Into<PathBuf>, server_name: impl Into<String>) -> Self {
         self.verification = Some(PeerVerification::CustomCa {
             file: file.into(),
@@ -228,24 +242,27 @@ impl BalancerBuilder {
         self
     }
 
-    /// Sends calls only to instances that prove this identity over TLS, such as
-    /// `spiffe://trimtab/service/catalog`. By default, the registry decides: an instance without
-    /// TLS gets calls without TLS, and operators can register one.
+    /// Requires every instance to authenticate over TLS as `identity`, such as
+    /// `spiffe://trimtab/service/catalog`.
+    ///
+    /// By default, the client trusts the registry to say which instances use TLS. If an operator
+    /// registers a plaintext instance, for example, it receives plaintext requests.
     pub fn identity(mut self, identity: &str) -> Self {
         self.verification = Some(PeerVerification::Identity(identity.into()));
         self
     }
 
-    /// Returns the balancer at once, also if the service or the registry does not run yet. So
-    /// services can start in any order.
+    /// Creates the balancer without waiting for the registry or the service, so that services can
+    /// start in any order.
     ///
-    /// Calls wait up to 5 seconds for the first answer of the registry, and fail with `UNAVAILABLE`
-    /// while the service has no instance. With [`wait_for_ready`](Self::wait_for_ready), they wait
-    /// for both until their deadline.
+    /// Requests wait up to 5 seconds for the registry's first response, and fail with `UNAVAILABLE`
+    /// while the service has no instances. With [`wait_for_ready`](Self::wait_for_ready), they wait
+    /// until their deadline in both cases.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the name or a setting for TLS is not valid, or this client watches 1,024
-    /// services already.
+    ///
+    /// Returns [`Error::Invalid`] if the service name or a TLS setting is invalid, or if this
+    /// client is already watching 1,024 services.
     pub fn connect_lazy(self) -> Result<Balancer, Error> {
         Ok(Balancer {
             channel: self.http2_channel()?,
@@ -253,14 +270,17 @@ impl BalancerBuilder {
         })
     }
 
-    /// Returns the balancer when the route of the service is known. Use it in a program that
-    /// should fail at its start if the service does not exist.
+    /// Creates the balancer and waits for the service's route.
+    ///
+    /// Use this if your application should fail on startup when the service doesn't exist.
     ///
     /// # Errors
-    /// - The errors of [`connect_lazy`](Self::connect_lazy).
-    /// - [`Error::NotFound`]: the service is not registered.
-    /// - [`Error::DeadlineExceeded`]: neither the registry nor the cache has answered within 20 seconds.
-    /// - [`Error::Unauthenticated`]: only one side uses TLS, or a certificate is refused.
+    ///
+    /// - Any error from [`connect_lazy`](Self::connect_lazy).
+    /// - [`Error::NotFound`] if the service isn't registered.
+    /// - [`Error::DeadlineExceeded`] if neither the registry nor the cache provides a view within
+    ///   20 seconds.
+    /// - [`Error::Unauthenticated`] if a certificate is rejected or only one side uses TLS.
     pub async fn connect(self) -> Result<Balancer, Error> {
         let channel = self.http2_channel()?;
         self.wait_for_route(&channel).await?;
@@ -270,24 +290,26 @@ impl BalancerBuilder {
         })
     }
 
-    /// As [`connect_lazy`](Self::connect_lazy), for protocols other than gRPC and HTTP. The picker
-    /// selects an endpoint for each call, and your program makes the call.
+    /// Like [`connect_lazy`](Self::connect_lazy), but for protocols other than gRPC and HTTP.
     ///
-    /// An endpoint counts as connected when a TCP connection to it could be opened.
+    /// The returned picker selects an endpoint for each request, which your application then sends
+    /// itself. An endpoint counts as connected once a TCP probe succeeds.
     ///
     /// # Errors
-    /// The errors of [`connect_lazy`](Self::connect_lazy). [`Error::Invalid`] also for any other
-    /// setting than `timeout` and `wait_for_ready`, because a picker cannot apply it.
+    ///
+    /// Fails in the same cases as [`connect_lazy`](Self::connect_lazy). Also returns
+    /// [`Error::Invalid`] if any option is set other than `timeout` and `wait_for_ready`, which are
+    /// the only ones a picker supports.
     pub fn connect_picker_lazy(self) -> Result<EndpointPicker, Error> {
         Ok(EndpointPicker::new(self.picker_channel()?, &self.options))
     }
 
-    /// As [`connect_picker_lazy`](Self::connect_picker_lazy), but waits up to 20 seconds for the
+    /// Like [`connect_picker_lazy`](Self::connect_picker_lazy), but waits up to 20 seconds for the
     /// route.
     ///
     /// # Errors
-    /// The errors of [`connect_picker_lazy`](Self::connect_picker_lazy) and of
-    /// [`connect`](Self::connect).
+    ///
+    /// See [`connect_picker_lazy`](Self::connect_picker_lazy) and [`connect`](Self::connect).
     pub async fn connect_picker(self) -> Result<EndpointPicker, Error> {
         let channel = self.picker_channel()?;
         self.wait_for_route(&channel).await?;
@@ -305,8 +327,8 @@ impl BalancerBuilder {
         ];
         if let Some((setting, _)) = unsupported.iter().find(|(_, is_set)| *is_set) {
             return Err(Error::invalid(format!(
-                "the picker of {} cannot apply {setting}, because your program makes the calls; \
-                 remove that setting",
+                "the picker for {} cannot apply {setting}, because your application sends the \
+                 requests; remove that setting",
                 self.service
             )));
         }
@@ -325,12 +347,12 @@ impl BalancerBuilder {
             .channel(&self.service, protocol, self.verification.as_ref())
     }
 
-    /// Waits until calls use the first view of a service that exists.
+    /// Waits until the first view is in use, failing if the service isn't registered.
     async fn wait_for_route(&self, channel: &ServiceChannel) -> Result<(), Error> {
         let state = tokio::select! {
             state = self.first_view(channel) => state?,
             error = channel.subscription().wait_for_auth_error() => {
-                // TLS prevents a connection to the registry, so only the cache can have a view.
+                // Authentication with the registry failed, so the cache is the only other source.
                 self.cached_view(channel).await.ok_or(error)?
             }
             () = sleep(CONNECT_TIMEOUT) => return Err(self.view_timeout_error(CONNECT_TIMEOUT)),
@@ -338,8 +360,8 @@ impl BalancerBuilder {
 
         if let ViewState::Absent { revision, .. } = state {
             return Err(Error::NotFound(format!(
-                "service {:?} is not registered, as of revision {revision}; use connect_lazy if it \
-                 may start later",
+                "service {:?} is not registered as of revision {revision}; use connect_lazy if \
+                 it may start later",
                 self.service
             )));
         }
@@ -348,7 +370,7 @@ impl BalancerBuilder {
         Ok(())
     }
 
-    /// Waits until the registry or the cache has a view. There is no time limit.
+    /// Waits indefinitely for a view from the registry or the cache.
     async fn first_view(&self, channel: &ServiceChannel) -> Result<ViewState, Error> {
         let mut view_state = channel.subscription().view_state();
         let is_known = |state: &ViewState| !matches!(state, ViewState::Unknown);
@@ -357,7 +379,7 @@ impl BalancerBuilder {
             tracing::warn!(
                 service = self.service,
                 replicas = self.endpoints(),
-                "no replica of the registry answers, waiting for one"
+                "the registry is not responding; still waiting for the first view"
             );
         }
 
@@ -365,7 +387,7 @@ impl BalancerBuilder {
         known.map(|state| state.clone()).map_err(|_| Error::Closed)
     }
 
-    /// Reads the cache at once, because the wait for the registry is over.
+    /// Loads the cached view immediately, without waiting for the registry.
     async fn cached_view(&self, channel: &ServiceChannel) -> Option<ViewState> {
         self.client.use_cached_view(channel.service()).await;
         let state = channel.subscription().view_state().borrow().clone();

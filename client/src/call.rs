@@ -1,4 +1,10 @@
-//! One call: picks an endpoint, sends the request, and retries or hedges where that is allowed.
+//! Drives a request through endpoint selection, retries and hedging.
+//!
+//! A `Call` owns the request and starts one or more attempts, which share its deadline. Attempts
+//! that an instance provably didn't process are retried transparently. Other retries require an
+//! idempotent request or a safe method, and draw on the retry budget. Once a response is handed to
+//! the application, the remaining attempts are canceled and the response body takes over the
+//! accounting.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,9 +45,10 @@ pub(crate) mod retry;
 mod send;
 pub(crate) mod status_details;
 
-/// Marks one request as idempotent: to process it twice has the same effect as once. Put it into
-/// the extensions of the request. The balancer's [`RetryPolicy`] and
-/// [`hedge_after`](crate::BalancerBuilder::hedge_after) then apply to the call.
+/// A request extension that marks the request as safe to process more than once.
+///
+/// The balancer's [`RetryPolicy`] and [`hedge_after`](crate::BalancerBuilder::hedge_after) setting
+/// apply to marked requests.
 ///
 /// ```
 /// # let mut request = tonic::Request::new(());
@@ -50,55 +57,55 @@ pub(crate) mod status_details;
 #[derive(Debug, Clone, Copy)]
 pub struct Idempotent;
 
-/// Identifies the instance that answered a call, and the view that was used. Every response has it
-/// in its extensions.
+/// An extension on every response that identifies the instance that served it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PickInfo {
-    /// The group of the instance: the release that it runs.
+    /// The group (release) that the instance belongs to.
     pub group: Arc<str>,
-    /// The id of the instance, unique within the service.
+    /// The instance ID, which is unique within the service.
     pub instance_id: Arc<str>,
-    /// The revision of the view.
+    /// The revision of the view used to route the request.
     pub revision: u64,
 }
 
-/// The maximum number of attempts at endpoints that did not process the request. They do not count
-/// as retries.
+/// Maximum transparent retries, which follow attempts that the endpoint never processed. These
+/// don't count against the retry policy.
 const NOT_SENT_MAX: usize = 16;
 
-/// The delay before the second retry and later retries, in milliseconds. The first retry has no
-/// delay, because it goes to another endpoint. A failure at two endpoints may be common to all
-/// endpoints.
+/// Range of the random delay before the second and later retries, in milliseconds.
+///
+/// The first retry is immediate because it goes to a different endpoint. Failing on two endpoints
+/// suggests a wider problem.
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
 
-/// Settings for the calls of a balancer.
+/// Options that a balancer applies to each request.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CallOptions {
-    /// Whether a call waits for a connected endpoint instead of failing fast, as in gRPC.
+    /// Whether to wait for a connected endpoint instead of failing fast, as in gRPC.
     pub(crate) wait_for_ready: bool,
     pub(crate) idempotent: bool,
     /// See [`BalancerBuilder::untrusted_requests`](crate::BalancerBuilder::untrusted_requests).
     pub(crate) is_untrusted: bool,
-    /// The time limit of each call.
+    /// Covers all attempts and the response body.
     pub(crate) timeout: Option<Duration>,
     pub(crate) retry: Arc<RetryPolicy>,
-    /// How long an idempotent call waits for a response before it is also sent to another endpoint.
+    /// How long an idempotent request waits for a response before it's hedged.
     pub(crate) hedge_after: Option<Duration>,
 }
 
-/// The result of the last failed attempt. The caller receives it if no further attempt succeeds.
+/// The most recent failure, which is returned if no later attempt succeeds.
 enum LastFailure {
     Response(Box<FailedResponse>),
     Error(Error),
 }
 
-/// A response whose status allows a retry, and the attempt that received it.
+/// A response with a retryable status, and the attempt that received it.
 struct FailedResponse {
     in_flight: InFlight,
     response: Response<Incoming>,
 }
 
-/// A call that has no response yet.
+/// The state of a request that is still waiting for its final response.
 pub(crate) struct Call {
     options: CallOptions,
     head: request::Parts,
@@ -107,24 +114,24 @@ pub(crate) struct Call {
     affinity: Affinity,
     limit: Option<CallDeadline>,
     attempts: Attempts,
-    /// The endpoints of attempts that failed or were hedged.
+    /// Endpoints whose attempts failed or were hedged.
     tried: Vec<Arc<Endpoint>>,
     /// The number of attempts that an endpoint may have processed.
     started: usize,
     /// The number of attempts that no endpoint has processed. See [`NOT_SENT_MAX`].
     not_sent: usize,
-    /// When to start another attempt, unless there is a response before.
+    /// When the next retry or hedge is due.
     next_attempt: Option<Instant>,
-    /// Whether the last attempt was not sent. The next attempt then needs no budget.
+    /// Whether the next attempt is a transparent retry, which bypasses the retry budget.
     is_transparent: bool,
     last_failure: Option<LastFailure>,
-    /// The endpoint of the last attempt, if that has failed without a response.
+    /// The last attempt's endpoint, if that attempt failed without a response.
     failed_at: Option<Arc<Endpoint>>,
-    /// This field is dropped last, so that the attempts end before the last load report.
+    /// Declared last so that attempts are dropped, and recorded, before the final load report.
     channel: Arc<ServiceChannel>,
 }
 
-/// Sends `request` to an endpoint of the service.
+/// Sends `request` to one of the service's endpoints.
 pub(crate) fn call(
     channel: Arc<ServiceChannel>,
     mut options: CallOptions,
@@ -148,7 +155,7 @@ pub(crate) fn call(
         service = &**channel.service(),
         path = head.uri.path()
     );
-    // The call is boxed, because moving it would cost as much as the pick.
+    // `Call` is large enough that moving it would cost as much as picking an endpoint.
     let call = Box::new(Call {
         limit: CallDeadline::earliest(&head.headers, deadline, options.timeout),
         is_grpc,
@@ -176,8 +183,8 @@ impl Call {
     async fn run(mut self: Box<Self>) -> Result<Response<ResponseBody>, Error> {
         self.channel.check_running()?;
 
-        // A call without any time left is not sent. Otherwise its timeout would count as a failure
-        // of an instance that had no chance to answer.
+        // Don't send a request whose deadline has already passed, since the timeout would count
+        // against an instance that never had a chance to respond.
         if self.limit.is_some_and(|limit| limit.after.is_zero()) {
             return Err(self.deadline_exceeded());
         }
@@ -235,7 +242,7 @@ impl Call {
 
         picked.await.map_err(|error| match self.limit {
             Some(limit) if limit.end <= Instant::now() => Error::DeadlineExceeded {
-                waiting_for: format!("waiting for an instance ({error})"),
+                waiting_for: format!("an instance ({error})"),
                 after: limit.after,
             },
             _ => error,
@@ -259,13 +266,13 @@ impl Call {
                 self.next_attempt = self.next_hedge();
             }
             None => {
-                let failure = Failure::new(Outcome::NotSent, "it has no connection");
+                let failure = Failure::new(Outcome::NotSent, "the request could not be sent");
                 self.attempt_failed(in_flight, failure);
             }
         }
     }
 
-    /// Marks the last failed attempt as retried, because its failure has not ended the call.
+    /// Marks the last failed attempt as retried, so that it isn't reported as the final result.
     fn count_retry(&mut self) {
         if let Some(endpoint) = self.failed_at.take() {
             endpoint.request_retried();
@@ -275,7 +282,7 @@ impl Call {
         }
     }
 
-    /// When to hedge an attempt that starts now. Returns `None` if the call may not be hedged.
+    /// Returns when to hedge an attempt that starts now, or `None` if hedging isn't allowed.
     fn next_hedge(&self) -> Option<Instant> {
         let hedge_after = self.options.hedge_after?;
         if !self.options.idempotent || !self.can_retry() {
@@ -284,10 +291,10 @@ impl Call {
         Instant::now().checked_add(hedge_after)
     }
 
-    /// Whether the request may be sent once more.
+    /// Returns `true` if the request may be sent again.
     ///
-    /// A safe method such as GET may be retried if it got no response (RFC 9110, section 9.2.2).
-    /// Its limit is lower, because the request itself may be what crashed the instance.
+    /// Safe methods such as GET may be retried if they got no response (RFC 9110, section 9.2.2).
+    /// They have a lower limit, because the request itself may be what crashed the instance.
     fn can_retry(&self) -> bool {
         let policy = &self.options.retry;
         let is_safe = self.head.method.is_safe() && self.started <= policy.safe_method_retries;
@@ -314,7 +321,7 @@ impl Call {
         self.schedule_retry(endpoint);
     }
 
-    /// Ends an attempt that has no response, and schedules the next one if that is allowed.
+    /// Records an attempt that failed without a response, and schedules a retry if allowed.
     fn attempt_failed(&mut self, in_flight: InFlight, mut failure: Failure) {
         let endpoint = Arc::clone(in_flight.endpoint());
         self.last_failure = Some(LastFailure::Error(Error::Transport {
@@ -336,8 +343,8 @@ impl Call {
             failure.outcome,
             Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost
         ) {
-            // While another attempt is in flight, the call goes on, so the failure counts as
-            // retried. Otherwise `count_retry` marks it if a retry is really sent.
+            // If a hedge is still in flight, this failure already counts as retried. If not,
+            // `count_retry` marks it once a retry is actually sent.
             if self.attempts.is_empty() {
                 self.failed_at = Some(Arc::clone(&endpoint));
             } else {
@@ -349,7 +356,7 @@ impl Call {
             return self.schedule_retry(endpoint);
         }
 
-        // The endpoint has not processed the request, so this attempt does not count.
+        // The endpoint never processed the request, so this doesn't use up an attempt.
         self.tried.push(endpoint);
         self.started -= 1;
         self.not_sent += 1;
@@ -388,7 +395,7 @@ impl Call {
         };
         let Some(in_flight) = picked else {
             if is_hedge {
-                // Another endpoint may be connected at the time of the next hedge.
+                // Try again after another hedge delay, when an endpoint may be available.
                 self.next_attempt = self.next_hedge();
             }
             return;
@@ -404,13 +411,13 @@ impl Call {
         self.start(in_flight);
     }
 
-    /// Waits for the endpoint of a retry.
+    /// Waits for an endpoint to retry on.
     async fn pick_retry(&mut self, choice: Option<GroupChoice>) -> Option<InFlight> {
         match self.pick(choice).await {
             Ok(in_flight) => Some(in_flight),
             Err(error) => {
-                // If no instance has received the call, this error tells the caller so. Otherwise
-                // the earlier failure is kept, because an instance may have processed the call.
+                // Only return the pick error if the request was never sent. Replacing an earlier
+                // failure would hide that an instance may have processed it.
                 if self.started == 0 {
                     self.last_failure = Some(LastFailure::Error(error));
                 }
@@ -419,7 +426,7 @@ impl Call {
         }
     }
 
-    /// Picks an endpoint that is available now, except the endpoints that the call waits for.
+    /// Picks an endpoint for a hedge without waiting, excluding those already handling the request.
     fn pick_hedge(
         &self,
         choice: Option<GroupChoice>,
@@ -436,8 +443,9 @@ impl Call {
         Some(in_flight)
     }
 
-    /// Whether the retry budget allows another attempt. After an attempt that was not sent, no
-    /// budget is needed. Takes the attempt from the budget, and counts it in the metrics.
+    /// Withdraws an attempt from the retry budget, returning `false` if it's exhausted.
+    ///
+    /// Transparent retries are always allowed. Also updates the retry metrics.
     fn is_allowed(&self, is_hedge: bool) -> bool {
         let metrics = self.channel.metrics();
         let is_allowed = self.is_transparent || self.options.retry.withdraw();
@@ -456,15 +464,15 @@ impl Call {
         let waiting_for = match self.attempts.deadline_exceeded() {
             Some(endpoint) => {
                 let address = endpoint.connection.address();
-                format!("the response of {service} at {address}")
+                format!("a response from {service} at {address}")
             }
-            None => format!("the response of {service}"),
+            None => format!("a response from {service}"),
         };
         let after = self.limit.map_or(Duration::ZERO, |limit| limit.after);
         Error::DeadlineExceeded { waiting_for, after }
     }
 
-    /// Ends a call that has no attempt left, with the result of the last failed attempt.
+    /// Returns the last failure once no attempts remain.
     fn fail(mut self: Box<Self>) -> Result<Response<ResponseBody>, Error> {
         if self.started == 0 {
             let rule_group = self.channel.rule_group(Some(&self.head));
@@ -491,7 +499,7 @@ impl Call {
         }
     }
 
-    /// Returns this response to the caller, and ends all other attempts.
+    /// Makes `response` the request's final result and cancels all other attempts.
     fn commit(
         mut self: Box<Self>,
         mut in_flight: InFlight,
@@ -513,12 +521,12 @@ impl Call {
         in_flight.call.status = status;
         in_flight.call.is_retried = false;
 
-        // The outcome stays `None` if only the rest of the response can decide it.
+        // `None` means that the outcome depends on the body or trailers.
         let outcome = if head_outcome.is_some() {
             head_outcome
         } else if self.is_grpc && !is_grpc && !self.options.is_untrusted {
-            // The response comes from a server of another protocol. That only follows if an end
-            // user didn't choose the content type.
+            // A non-gRPC response to a gRPC request means that the server speaks the wrong
+            // protocol. Untrusted requests are exempt, since end users control their content type.
             Some(Outcome::Failure)
         } else if is_complete {
             let (_, outcome) = classify::response_end(status, None, is_grpc, self.limit);

@@ -1,4 +1,4 @@
-//! The client of a process: calls services and registers instances.
+//! The entry point for calling services and registering instances.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,26 +20,26 @@ use crate::registry::replicas::{DEFAULT_ENDPOINT, Replicas};
 use crate::static_addresses::StaticAddresses;
 use crate::tls;
 
-/// The maximum length of a program name. Longer names are not used, because the registry limits the
-/// names of processes.
+/// Longest binary name to use in the default caller name, which the registry limits in length.
 const BINARY_NAME_BYTES_MAX: usize = 64;
 
-/// Connects a process to the registry. Cheap to clone. Create one client for each process.
+/// A handle to the registry, used to call services and register instances.
 ///
-/// All balancers share one watch stream, and all registrations share one keepalive stream. The
-/// streams end when the client, its balancers and its registrations are dropped.
+/// Create one client per process and clone it as needed, which is cheap. Its balancers share one
+/// watch stream, and its registrations share one keepalive stream. The streams close once the
+/// client, its balancers and its registrations have all been dropped.
 ///
 /// Connections and background tasks run on the Tokio runtime in which the client was built, so that
 /// runtime has to keep running. Requests can come from any runtime.
 ///
-/// The last calls are reported to the registry on drop, or when the runtime shuts down. That can
+/// The client sends a final load report when it's dropped or the runtime shuts down, which can
 /// delay exit by a second. [`std::process::exit`] skips this report.
 #[derive(Debug, Clone)]
 pub struct Client {
     inner: Arc<ClientInner>,
 }
 
-/// Settings of a [`Client`]. Created by [`Client::builder`].
+/// Configures a [`Client`]. Created by [`Client::builder`].
 #[derive(Debug, Clone, Default)]
 #[must_use = "call build() to get the client"]
 pub struct ClientBuilder {
@@ -58,66 +58,73 @@ pub struct ClientBuilder {
 // === impl Client ===
 
 impl Client {
-    /// Creates a client of the registry that `TRIMTAB_ENDPOINTS` names, as the `trimtab` command
-    /// does. Without that variable, the registry is at `127.0.0.1:7070`.
+    /// Creates a client configured from environment variables.
     ///
-    /// Returns at once and connects in the background. The registry may be unavailable.
+    /// Like the `trimtab` CLI, this reads the registry's endpoints from `TRIMTAB_ENDPOINTS` and
+    /// defaults to `127.0.0.1:7070`. The client connects in the background, so the registry doesn't
+    /// have to be available yet.
     ///
     /// # Errors
-    /// As [`ClientBuilder::build`].
+    ///
+    /// See [`ClientBuilder::build`].
     ///
     /// # Panics
-    /// Outside a Tokio runtime.
+    ///
+    /// Panics if called outside a Tokio runtime.
     pub fn from_env() -> Result<Self, Error> {
         Self::builder().build()
     }
 
-    /// Creates a client of the registry whose replicas are at `endpoints`: `host:port`, separated
-    /// by commas.
+    /// Creates a client for the registry at `endpoints`, a comma-separated list of `host:port`.
     ///
-    /// Returns at once and connects in the background. The registry may be unavailable.
+    /// Other settings come from the environment. The client connects in the background, so the
+    /// registry doesn't have to be available yet.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: there are not 1 to 64 endpoints, or one cannot be read. Also those of
-    /// [`ClientBuilder::build`], because the other settings come from the environment.
+    ///
+    /// Returns [`Error::Invalid`] unless the list contains 1 to 64 valid endpoints. See also
+    /// [`ClientBuilder::build`].
     ///
     /// # Panics
-    /// Outside a Tokio runtime.
+    ///
+    /// Panics if called outside a Tokio runtime.
     pub fn new(endpoints: &str) -> Result<Self, Error> {
         Self::builder().endpoints(endpoints).build()
     }
 
-    /// Returns settings for a client: its name, its zone, a cache on disk.
+    /// Returns a builder for setting options such as the client's name, zone and disk cache.
     pub fn builder() -> ClientBuilder {
         ClientBuilder::default()
     }
 
-    /// Returns the settings of a [`Balancer`](crate::Balancer), which calls `service` by gRPC. Case
-    /// is ignored, as in a host name.
+    /// Returns a builder for a [`Balancer`](crate::Balancer) that calls `service` over gRPC.
     ///
-    /// A name has 1 to 63 characters of `[a-z0-9._-]`. It is checked when the balancer is created.
+    /// Service names are case-insensitive and consist of 1 to 63 characters from `[a-z0-9._-]`. The
+    /// name is validated when the balancer is created.
     pub fn service(&self, service: impl Into<String>) -> BalancerBuilder {
         let service = service.into().to_ascii_lowercase();
         BalancerBuilder::new(Arc::clone(&self.inner), service)
     }
 
-    /// Returns the settings of a client that calls services by HTTP. See
-    /// [`http_client`](crate::http_client).
+    /// Returns a builder for an HTTP client. See [`http_client`](crate::http_client).
     pub fn http(&self) -> HttpBuilder {
         HttpBuilder::new(Arc::clone(&self.inner))
     }
 
-    /// Returns the settings of an [`Instance`](crate::Instance), which serves `service` with tonic
-    /// or axum.
+    /// Returns a builder for an [`Instance`](crate::Instance) that serves `service` with tonic or
+    /// axum.
     pub fn instance(&self, service: impl Into<String>) -> InstanceBuilder {
         InstanceBuilder::new(Arc::clone(&self.inner), service.into())
     }
 
-    /// Registers a server that cannot take its connections from [`instance`](Self::instance). Call
-    /// [`start`](RegistrationBuilder::start) when the server listens, and drain it before it stops.
+    /// Returns a builder that registers a server with its own listener.
     ///
-    /// `group` is the release that the instance runs. `address` is the `host:port` that callers
-    /// connect to, at most 255 bytes. The names of a service and a group have at most 63 bytes.
+    /// Use this when [`instance`](Self::instance) isn't an option. Call
+    /// [`start`](RegistrationBuilder::start) once the server is listening, and drain the
+    /// registration before shutting down.
+    ///
+    /// `group` is the instance's release, and `address` is the `host:port` that callers connect to.
+    /// Addresses are limited to 255 bytes, and service and group names to 63.
     pub fn register(
         &self,
         service: impl Into<String>,
@@ -136,10 +143,10 @@ impl Client {
             .with_group_and_address(group.into(), address.into())
     }
 
-    /// Reports that the instances of this client serve a certificate that is due for renewal, and
-    /// when it ends. The registry raises an alarm until you report `None`.
+    /// Reports the expiration time of a served certificate that is due for renewal.
     ///
-    /// This is for `trimtab run`, whose program may not read its certificate files again.
+    /// The registry raises an alarm until you report `None`. `trimtab run` uses this because its
+    /// child process might not reload its certificate files.
     #[doc(hidden)]
     pub fn report_expiring_certificate(&self, expires_at: Option<SystemTime>) {
         let since_epoch = expires_at
@@ -150,7 +157,7 @@ impl Client {
             .set_served_certificate_expires_at(seconds);
     }
 
-    /// The id of this process in the registry's list of callers.
+    /// Returns the ID that identifies this client in the registry's list of callers.
     pub fn caller_id(&self) -> &str {
         self.inner.caller_id()
     }
@@ -159,80 +166,86 @@ impl Client {
 // === impl ClientBuilder ===
 
 impl ClientBuilder {
-    /// The replicas of the registry: 1 to 64 times `host:port`, separated by commas. Default: the
-    /// environment variable `TRIMTAB_ENDPOINTS`, or else `127.0.0.1:7070`.
+    /// Sets the registry's endpoints, as a comma-separated list of 1 to 64 `host:port` addresses.
+    ///
+    /// Defaults to `TRIMTAB_ENDPOINTS`, or `127.0.0.1:7070` if that isn't set.
     pub fn endpoints(mut self, endpoints: &str) -> Self {
         self.endpoints = Some(endpoints.to_owned());
         self
     }
 
-    /// The name of this process in `trimtab status` and in lists of callers, at most 128 bytes.
-    /// Default: the name of the program and its process id.
+    /// Sets the name shown for this process in `trimtab status` and caller lists, up to 128 bytes.
+    ///
+    /// Defaults to the binary's name and process ID.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// The service and the group of this process. The console then shows which services call each
-    /// other. Names that are not valid are not shown.
+    /// Sets the service and group that this process belongs to.
     ///
-    /// Default: the release of the instances of this client, if they all have the same one.
-    /// Otherwise the environment variables `TRIMTAB_SERVICE` and `TRIMTAB_GROUP`, which `trimtab
-    /// run` sets. Without them, the service of the certificate.
+    /// The console uses this to show which services call each other, and ignores invalid names. The
+    /// default is the first of these that applies:
+    ///
+    /// 1. The service and group of this client's instances, if they all agree.
+    /// 2. `TRIMTAB_SERVICE` and `TRIMTAB_GROUP`, which `trimtab run` sets.
+    /// 3. The service named in the client's certificate.
     pub fn part_of(mut self, service: &str, group: &str) -> Self {
         self.part_of = Some(format!("{service}/{group}"));
         self
     }
 
-    /// The zone that this process runs in. A route can prefer instances of the caller's zone.
-    /// Default: the environment variable `TRIMTAB_ZONE`.
+    /// Sets this process's zone for zone-aware routing. Defaults to `TRIMTAB_ZONE`.
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = Some(zone.into());
         self
     }
 
-    /// An id that is unique among all processes: 1 to 253 characters of `[A-Za-z0-9._-]`. Default:
-    /// a random number.
+    /// Sets the caller ID, which must be unique across all processes. Defaults to a random ID.
+    ///
+    /// IDs consist of 1 to 253 characters from `[A-Za-z0-9._-]`.
     pub fn caller_id(mut self, id: impl Into<String>) -> Self {
         self.caller_id = Some(id.into());
         self
     }
 
-    /// Also counts calls for each instance. Default: off, because metrics of removed instances stay
-    /// in the recorder.
+    /// Enables per-instance request metrics.
+    ///
+    /// Disabled by default, because the recorder keeps an instance's series after it's removed.
     pub fn instance_metrics(mut self, enabled: bool) -> Self {
         self.instance_metrics = enabled;
         self
     }
 
-    /// Whether to read the first 8 KiB of some response bodies while a rollout compares two
-    /// releases. The rollout then finds a field that is missing. Only the name of such a field is
-    /// reported, and never a value. Default: on.
+    /// Sets whether to inspect the first 8 KiB of sampled response bodies during a rollout.
+    ///
+    /// This lets canary analysis detect missing fields. Only field names are reported, never
+    /// values. Enabled by default.
     pub fn read_bodies(mut self, enabled: bool) -> Self {
         self.skips_bodies = !enabled;
         self
     }
 
-    /// Keeps the last view of each service in this directory. A process that starts while the
-    /// registry is unavailable uses it. Default: no cache.
+    /// Caches each service's latest view in a directory, so that the process can start during a
+    /// registry outage. Disabled by default.
     ///
-    /// The cached view is used when the registry has not answered for half a second, until it
-    /// answers. A damaged file or a full disk causes a warning, not an error. Several processes may
-    /// share the directory.
+    /// If the registry doesn't respond within half a second, the cached view is used until it does.
+    /// A corrupt file or full disk only logs a warning, and multiple processes can share the
+    /// directory.
     ///
-    /// The cache can contain an address that belongs to another process by now. Keep the directory
-    /// on the machine or in the container, so that it does not outlive the network that the
-    /// addresses belong to.
+    /// Cached addresses may have been reassigned to other processes. Keep the directory local to
+    /// the machine or container, so that it doesn't outlive the network those addresses belong to.
     pub fn cache_dir(mut self, path: impl Into<PathBuf>) -> Self {
         self.cache_dir = Some(path.into());
         self
     }
 
-    /// Uses TLS for the registry, and for instances that serve TLS, with `tls.crt`, `tls.key` and
-    /// `ca.crt` of this directory. Default: the directory that the environment variable
-    /// `TRIMTAB_TLS` names. If it is not set, connections have no TLS.
+    /// Enables TLS using `tls.crt`, `tls.key` and `ca.crt` from the given directory.
     ///
-    /// The files may change. New connections use the new files.
+    /// TLS then applies to the registry and to any instance that serves it. The files can be
+    /// replaced at runtime, and new connections pick up the change.
+    ///
+    /// Defaults to `TRIMTAB_TLS`. If neither is set, connections use plaintext.
     pub fn tls_dir(mut self, path: impl Into<PathBuf>) -> Self {
         self.tls_dir = Some(path.into());
         self
@@ -253,14 +266,16 @@ impl ClientBuilder {
         self
     }
 
-    /// Creates the client. See [`Client::new`].
+    /// Creates the client, which connects in the background.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the message names the endpoint, id, name or file that is not valid. It
-    /// is also returned if TLS is set, and the crate was built without a feature for TLS.
+    ///
+    /// Returns [`Error::Invalid`] if an endpoint, ID, name or file is invalid, or if TLS is
+    /// configured but neither TLS feature is enabled.
     ///
     /// # Panics
-    /// Outside a Tokio runtime.
+    ///
+    /// Panics if called outside a Tokio runtime.
     pub fn build(self) -> Result<Client, Error> {
         let has_fixed_release = self.part_of.is_some();
         let random_id = || format!("{:016x}", rand::random::<u64>());
@@ -283,7 +298,7 @@ impl ClientBuilder {
         let credentials = tls_dir.as_deref().map(tls::load).transpose()?;
         let static_addresses = StaticAddresses::new(self.static_addresses, credentials.as_ref())?;
 
-        // Clients with the same list start at different replicas.
+        // Start at a random endpoint to spread clients across the replicas.
         let endpoints = setting(self.endpoints, environment::ENDPOINTS)?;
         let replicas = Replicas::parse(endpoints.as_deref().unwrap_or(DEFAULT_ENDPOINT))?
             .starting_at(rand::random_range(0..usize::MAX))
@@ -303,7 +318,7 @@ impl ClientBuilder {
     }
 }
 
-/// Returns `SERVICE/GROUP`, `SERVICE`, or an empty text.
+/// Returns `SERVICE/GROUP`, `SERVICE` or an empty string, depending on which variables are set.
 fn release_from_env() -> Result<String, Error> {
     let service: Option<String> = setting(None, environment::SERVICE)?;
     let group: Option<String> = setting(None, environment::GROUP)?;
@@ -313,7 +328,7 @@ fn release_from_env() -> Result<String, Error> {
     })
 }
 
-/// The name of the program and its process id.
+/// Returns the default caller name, `BINARY/PID`.
 fn process_name() -> String {
     let path = std::env::args_os().next().map(PathBuf::from);
     let binary = path

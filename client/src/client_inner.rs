@@ -24,12 +24,13 @@ use crate::service::ServiceChannel;
 use crate::static_addresses::StaticAddresses;
 use crate::tls::{Credentials, InstanceTls, PeerVerification};
 
-/// The streams to the registry and the channels to services. The streams end when this value and
-/// all its channels are dropped.
+/// Owns the registry streams and tracks the service channels.
+///
+/// The streams close once this value and all of its channels are dropped.
 pub(crate) struct ClientInner {
     replicas: Replicas,
     caller: Arc<CallerInfo>,
-    /// The certificate of this process. `None`: it uses no TLS.
+    /// This process's certificate, or `None` if TLS is disabled.
     credentials: Option<Credentials>,
     local_release: LocalRelease,
     subscriptions: Arc<SharedSubscriptions>,
@@ -44,10 +45,10 @@ pub(crate) struct ClientInner {
     streams: Arc<DropGuard>,
 }
 
-/// The channels in use.
+/// Weak references, so that a channel closes along with its last balancer.
 type Channels = HashMap<ChannelKey, Weak<ServiceChannel>>;
 
-/// A service and the settings of the connections to its instances.
+/// A service name and its connection settings.
 #[derive(PartialEq, Eq, Hash)]
 struct ChannelKey {
     service: Arc<str>,
@@ -56,10 +57,11 @@ struct ChannelKey {
 }
 
 impl ClientInner {
-    /// Starts the tasks that watch views, report calls and send keepalives.
+    /// Spawns the watch, final report and keepalive tasks.
     ///
     /// # Panics
-    /// Outside a Tokio runtime.
+    ///
+    /// Panics if called outside a Tokio runtime.
     pub(crate) fn start(
         replicas: Replicas,
         caller: Arc<CallerInfo>,
@@ -124,7 +126,7 @@ impl ClientInner {
         &self.caller.id
     }
 
-    /// The zone of this process. Empty if it is not known.
+    /// Returns this process's zone, or an empty string if unknown.
     pub(crate) fn zone(&self) -> &str {
         &self.caller.zone
     }
@@ -141,7 +143,7 @@ impl ClientInner {
         &self.leases
     }
 
-    /// Returns the channel to a service. Balancers with the same connection settings share it.
+    /// Returns the shared channel for this service and these settings, creating it if necessary.
     pub(crate) fn channel(
         &self,
         service: &str,
@@ -190,7 +192,7 @@ impl ClientInner {
         Ok(subscription)
     }
 
-    /// Uses the cached view of a service at once if the registry has sent nothing yet.
+    /// Loads a service's cached view immediately, unless the registry has already responded.
     pub(crate) async fn use_cached_view(&self, service: &Arc<str>) {
         if let Some(cache) = &self.cache {
             cache::use_cached_view(cache, &self.subscriptions, service).await;

@@ -1,7 +1,7 @@
-//! A time limit for attempts to connect, which grows while attempts time out.
+//! An adaptive connect timeout that grows while attempts keep timing out.
 //!
-//! A short first limit skips a dead peer soon. The growth lets a slow handshake complete, as in
-//! gRPC's connection backoff.
+//! Starting short skips dead peers quickly, while growing lets a slow handshake eventually
+//! complete, as in gRPC's connection backoff.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub(crate) struct ConnectTimeout {
 }
 
 impl ConnectTimeout {
-    /// The limit of the first attempt.
+    /// Timeout for the first attempt.
     pub(crate) const INITIAL: Duration = Duration::from_secs(1);
 
     pub(crate) fn new(max: Duration) -> Self {
@@ -24,12 +24,12 @@ impl ConnectTimeout {
         }
     }
 
-    /// The limit of the next attempt.
+    /// Returns the timeout for the next attempt.
     pub(crate) fn get(&self) -> Duration {
         *self.current.lock()
     }
 
-    /// Gives the next attempt twice the time that the last one took, or was given.
+    /// Sets the next timeout to twice the last attempt's duration, within bounds.
     pub(crate) fn record(&self, elapsed: Duration) {
         *self.current.lock() = elapsed.saturating_mul(2).clamp(Self::INITIAL, self.max);
     }

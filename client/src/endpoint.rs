@@ -1,4 +1,8 @@
-//! Calls and connections to one instance.
+//! Connections and in-flight requests to a single instance.
+//!
+//! Each endpoint owns a `Subchannel`, which maintains its HTTP/2 connections or HTTP/1.1 pool and
+//! publishes the connection state to the picker. Every pick produces an `InFlight` guard, so an
+//! attempt's outcome is recorded exactly once, even if its future is dropped.
 
 pub(crate) mod connection_set;
 mod connector;
@@ -29,14 +33,14 @@ use crate::endpoint::subchannel::Subchannel;
 /// An instance with its connections.
 pub(crate) type Endpoint = trimtab_client_core::balance::endpoint::Endpoint<Subchannel>;
 
-/// A call in flight at an endpoint. Dropping it records how the call ended.
+/// A guard for an in-flight attempt, which records the outcome when dropped.
 #[derive(Debug)]
 pub(crate) struct InFlight {
     endpoint: Arc<Endpoint>,
     context: PickContext,
     outcome: Outcome,
     pub(crate) call: InFlightRequest,
-    /// The HTTP/2 stream of the call. It is in use until the call has ended.
+    /// Reserves an HTTP/2 stream for the duration of the attempt.
     stream: Option<StreamPermit>,
 }
 
@@ -61,8 +65,7 @@ impl InFlight {
         }
     }
 
-    /// Sends the request of the call: on its HTTP/2 stream if it has one, and otherwise by
-    /// HTTP/1.1.
+    /// Sends the request on the reserved HTTP/2 stream, or over HTTP/1.1 if there isn't one.
     pub(crate) fn send(&mut self, request: Request<Body>) -> PendingResponse {
         match &mut self.stream {
             Some(stream) => stream.send(request),
@@ -81,7 +84,7 @@ impl InFlight {
         &self.endpoint
     }
 
-    /// Whether `other` is the same endpoint. It may come from another view.
+    /// Returns `true` if this attempt went to `other`, which may come from a different view.
     pub(crate) fn is_at(&self, other: &Endpoint) -> bool {
         Arc::ptr_eq(&self.endpoint.connection, &other.connection)
     }
@@ -90,7 +93,7 @@ impl InFlight {
         &self.context
     }
 
-    /// Call it when the headers of a response arrived. `outcome` is set if they decide it.
+    /// Records the arrival of response headers. `outcome` is set if the headers determine it.
     pub(crate) fn response_started(&mut self, outcome: Option<Outcome>) {
         self.endpoint.connection.record_response();
         if outcome.is_none_or(Outcome::is_healthy_response) {
@@ -99,13 +102,13 @@ impl InFlight {
         }
     }
 
-    /// Call it after [`InFlight::response_started`], with the response that the caller gets.
+    /// Offers the final response for sampling. Call this after [`InFlight::response_started`].
     pub(crate) fn sample_response(&mut self, head: &response::Parts) {
         self.endpoint
             .sample_response(&mut self.call, head, rand::random);
     }
 
-    /// Sets the outcome. [`InFlight::end`] can replace it.
+    /// Sets the outcome to record on drop, unless [`InFlight::end`] overrides it.
     pub(crate) fn set_outcome(&mut self, outcome: Outcome) {
         self.outcome = outcome;
     }

@@ -1,4 +1,4 @@
-//! Picks an endpoint for each call of a protocol that this crate does not support.
+//! Endpoint selection for protocols other than gRPC and HTTP.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,10 +15,12 @@ use crate::endpoint::{InFlight, Outcome};
 use crate::error::Error;
 use crate::service::ServiceChannel;
 
-/// Picks an endpoint for each call, as a [`Balancer`](crate::Balancer) does. Cheap to clone. It
-/// does not see the request, so the rules of the route do not apply.
+/// Selects endpoints for requests that your application sends itself. Cheap to clone.
 ///
-/// Make the call yourself, then report how it ended:
+/// Selection works as in a [`Balancer`](crate::Balancer), except that routing rules don't apply,
+/// since the picker never sees the request.
+///
+/// Pick an endpoint, send your request, and then report the outcome:
 ///
 /// ```no_run
 /// # async fn query(address: &str) -> std::io::Result<()> { Ok(()) }
@@ -39,21 +41,23 @@ pub struct EndpointPicker {
     timeout: Option<Duration>,
 }
 
-/// An endpoint that was picked for one call, or for one connection of a pool.
+/// An endpoint selected for one request or one pooled connection.
 ///
-/// The call is in flight while this value exists, and a teardown of the group waits for it. So keep
-/// it until the last byte of the call, or until the connection is closed. Then report the result
-/// with [`success`](Self::success), [`client_error`](Self::client_error),
-/// [`failure`](Self::failure) or [`unreachable`](Self::unreachable). If it is dropped instead, the
-/// call is given up. A call that is given up or has no result after an unusually long time is
-/// reported as failed.
+/// The request counts as in flight while this value exists, and a teardown waits for it. Keep it
+/// until the response is complete or the connection closes, then report the outcome with
+/// [`success`](Self::success), [`client_error`](Self::client_error), [`failure`](Self::failure) or
+/// [`unreachable`](Self::unreachable).
 ///
-/// A pool stores it with the connection, calls [`established`](Self::established), and closes the
-/// connection when the endpoint is [`withdrawn`](Self::withdrawn).
-#[must_use = "the call counts as in flight until this is dropped"]
+/// Dropping it without an outcome counts as a cancellation. A request that waits unusually long
+/// without a response is reported as a failure, whether or not it's dropped.
+///
+/// In a connection pool, store this alongside the connection, call
+/// [`established`](Self::established), and close the connection once the endpoint is
+/// [`withdrawn`](Self::withdrawn).
+#[must_use = "the request counts as in flight until this is dropped"]
 pub struct PickedEndpoint {
     in_flight: InFlight,
-    /// Also keeps the load reports running until the call has ended.
+    /// Also keeps load reporting alive until the request completes.
     channel: Arc<ServiceChannel>,
 }
 
@@ -68,24 +72,29 @@ impl EndpointPicker {
         }
     }
 
-    /// Picks the endpoint of the next call.
+    /// Picks an endpoint for the next request.
+    ///
     /// [`wait_for_ready`](crate::BalancerBuilder::wait_for_ready) and
-    /// [`timeout`](crate::BalancerBuilder::timeout) set whether and how long it waits for an
-    /// endpoint.
+    /// [`timeout`](crate::BalancerBuilder::timeout) control whether and how long this waits for
+    /// one.
     ///
     /// # Errors
-    /// [`Error::NoInstance`]: no endpoint was connected within that time, or 10,000 calls wait
-    /// already. [`Error::Unauthenticated`]: there is no view yet, because TLS prevents a connection
-    /// to the registry.
+    ///
+    /// - [`Error::NoInstance`] if no endpoint became available in time, or 10,000 requests are
+    ///   already waiting.
+    /// - [`Error::Unauthenticated`] if there is no view yet because TLS authentication with the
+    ///   registry failed.
     pub async fn pick(&self) -> Result<PickedEndpoint, Error> {
         self.pick_with(&Affinity::default()).await
     }
 
-    /// Like [`pick`](Self::pick), for a call with a session key. See [`crate::sticky`]. Send
-    /// [`PickedEndpoint::bucket`] with the call, so that the instance can use it for its own calls.
+    /// Like [`pick`](Self::pick), but uses `key` for [sticky routing](crate::sticky).
+    ///
+    /// Send [`PickedEndpoint::bucket`] with your request, so that the instance can propagate it.
     ///
     /// # Errors
-    /// The errors are those of [`pick`](Self::pick).
+    ///
+    /// See [`pick`](Self::pick).
     pub async fn pick_for_key(&self, key: &StickyKey) -> Result<PickedEndpoint, Error> {
         let affinity = Affinity {
             bucket: None,
@@ -94,11 +103,11 @@ impl EndpointPicker {
         self.pick_with(&affinity).await
     }
 
-    /// Like [`pick_for_key`](Self::pick_for_key), with the bucket of the request that this process
-    /// handles.
+    /// Like [`pick_for_key`](Self::pick_for_key), but takes a bucket from an incoming request.
     ///
     /// # Errors
-    /// The errors are those of [`pick`](Self::pick).
+    ///
+    /// See [`pick`](Self::pick).
     pub async fn pick_for_bucket(&self, bucket: Bucket) -> Result<PickedEndpoint, Error> {
         let affinity = Affinity {
             bucket: Some(bucket),
@@ -122,8 +131,9 @@ impl EndpointPicker {
         })
     }
 
-    /// Reports for each instance whether it takes calls now, and why not. Print the result as a
-    /// table.
+    /// Returns a snapshot showing which instances receive traffic, and why the others don't.
+    ///
+    /// The result displays as a table.
     pub fn explain(&self) -> Explanation {
         self.channel.explain()
     }
@@ -140,87 +150,98 @@ impl fmt::Debug for EndpointPicker {
 // === impl PickedEndpoint ===
 
 impl PickedEndpoint {
-    /// The address, `host:port`.
+    /// Returns the instance's address as `host:port`.
     pub fn address(&self) -> &str {
         self.in_flight.endpoint().connection.address()
     }
 
-    /// The identity that the certificate of the instance must prove. `None`: the instance serves
-    /// plain text. Calls over TLS must check it.
+    /// Returns the instance's TLS identity, or `None` if it serves plaintext.
+    ///
+    /// When connecting over TLS, you must verify that the certificate matches this identity.
     pub fn tls_identity(&self) -> Option<&str> {
         self.in_flight.endpoint().tls_identity.as_deref()
     }
 
-    /// The id of the instance, unique within the service.
+    /// Returns the instance ID, which is unique within the service.
     pub fn instance_id(&self) -> &str {
         &self.in_flight.endpoint().id
     }
 
-    /// The group of the instance: the release that it runs.
+    /// Returns the group (release) that the instance belongs to.
     pub fn group(&self) -> &str {
         &self.in_flight.endpoint().group
     }
 
-    /// The revision of the route that was used.
+    /// Returns the revision of the view used for this pick.
     pub fn revision(&self) -> u64 {
         self.in_flight.context().revision
     }
 
-    /// The bucket that selected the group, for calls with a key or a bucket. Send it with the call
-    /// in the header [`BUCKET_HEADER`](crate::sticky::BUCKET_HEADER).
+    /// Returns the bucket that selected the group, if the pick was sticky.
+    ///
+    /// Send it with your request in the [`BUCKET_HEADER`](crate::sticky::BUCKET_HEADER) header.
     pub fn bucket(&self) -> Option<Bucket> {
         self.in_flight.context().bucket
     }
 
-    /// The zone of the instance; may be empty.
+    /// Returns the instance's zone, or an empty string if unknown.
     pub fn zone(&self) -> &str {
         &self.in_flight.endpoint().zone
     }
 
-    /// The metadata that the instance registered with.
+    /// Returns the metadata that the instance registered with.
     pub fn metadata(&self) -> &BTreeMap<String, String> {
         &self.in_flight.endpoint().metadata
     }
 
-    /// Whether the endpoint gets no new calls: its group lost its weight, or it is draining,
-    /// removed, ejected or unreachable. Finish the current call, then close the connection. This is
-    /// true before the registry counts this process as a caller that uses the new route.
+    /// Returns `true` if the endpoint should no longer receive new requests.
+    ///
+    /// This happens when its group loses its weight, or it's draining, removed, ejected or
+    /// unreachable. Finish the current request, then close the connection. The change is visible
+    /// here before the client acks the new route.
     pub fn is_withdrawn(&self) -> bool {
         !self.channel.accepts_requests(self.in_flight.endpoint())
     }
 
-    /// Waits until [`is_withdrawn`](Self::is_withdrawn) is true. Cancel safe.
+    /// Waits until [`is_withdrawn`](Self::is_withdrawn) returns `true`.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
     pub async fn withdrawn(&self) {
         let endpoint = self.in_flight.endpoint();
         self.channel.wait_until_withdrawn(endpoint).await;
     }
 
-    /// Reports that the connection is open, or that the response has begun. The call stays in
-    /// flight. The time after this does not count as latency for balancing. If the value is dropped
-    /// later, the call counts as a success.
+    /// Reports that the connection is open or the response has started.
+    ///
+    /// This stops the latency measurement but leaves the request in flight. Dropping the endpoint
+    /// afterward counts as a success.
     pub fn established(&mut self) {
         self.in_flight.response_started(None);
         self.in_flight.set_outcome(Outcome::Success);
     }
 
-    /// Reports that the endpoint answered, and ends the call.
+    /// Completes the request as a success.
     pub fn success(self) {
         self.in_flight.end(Outcome::Success);
     }
 
-    /// Reports that the response blames the request, like HTTP's 404, and ends the call. A rollout
-    /// compares how often the releases do that.
+    /// Completes the request as a client error, like an HTTP 404.
+    ///
+    /// Canary analysis compares client error rates between releases.
     pub fn client_error(self) {
         self.in_flight.end(Outcome::ClientError);
     }
 
-    /// Reports that the endpoint failed the call. Outlier detection counts it.
+    /// Completes the request as a failure, which counts toward outlier detection.
     pub fn failure(self) {
         self.in_flight.end(Outcome::Failure);
     }
 
-    /// Reports that no connection to the endpoint could be made. It is not picked again until a TCP
-    /// connection succeeds.
+    /// Completes the request as a failure to connect.
+    ///
+    /// The endpoint isn't picked again until a TCP probe succeeds.
     pub fn unreachable(self) {
         self.in_flight.endpoint().connection.report_unreachable();
         self.in_flight.end(Outcome::Failure);

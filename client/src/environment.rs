@@ -1,4 +1,4 @@
-//! The environment variables that the crate reads. An empty variable counts as not set.
+//! Environment variables read by this crate. Empty values are treated as unset.
 
 use std::env::{self, VarError};
 
@@ -14,7 +14,7 @@ pub(crate) const REGISTER: &str = "TRIMTAB_REGISTER";
 pub(crate) const SERVES_TLS: &str = "TRIMTAB_SERVES_TLS";
 pub(crate) const STATIC_ADDRESSES: &str = "TRIMTAB_STATIC_ADDRESSES";
 
-/// Returns the value that the program has set in its code, or else that of the variable.
+/// Returns `explicit` if set, falling back to parsing the environment variable `name`.
 pub(crate) fn setting<T>(explicit: Option<T>, name: &str) -> Result<Option<T>, Error>
 where
     T: std::str::FromStr<Err: std::fmt::Display>,

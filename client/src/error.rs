@@ -1,4 +1,4 @@
-//! The errors of this crate.
+//! Error types.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,13 +7,11 @@ use tonic::{Code, Status};
 use tower::BoxError;
 pub use trimtab_proto::error_details::{ErrorDetails, Reason};
 
-/// Why a request to the registry, or a call to a service, failed.
-///
-/// The message says what was wrong, with which value, and what to do.
+/// An error from a request to the registry or to a service.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A name, number or address is not valid. Nothing changed. The same request fails again.
+    /// A name, number or address is invalid. Nothing changed, and retrying won't help.
     #[error("{0}")]
     Invalid(Rejection),
 
@@ -21,104 +19,108 @@ pub enum Error {
     #[error("{0}")]
     NotFound(String),
 
-    /// A safety check refused the change. Nothing changed. The message has the numbers.
+    /// A safety check rejected the change, so it wasn't applied.
     #[error("{0}")]
     Rejected(Rejection),
 
-    /// A safety check refused the change, because too few instances are ready, a group is still in
-    /// use, or a replica is behind. Nothing changed. The same request can succeed later.
+    /// A safety check rejected the change for now, so it wasn't applied but may succeed later.
+    ///
+    /// This happens when too few instances are ready, a group is still in use or a replica is
+    /// lagging.
     #[error("{0}")]
     NotReady(Rejection),
 
-    /// Another request changed the route or the instance first. This request changed nothing. The
-    /// message names the other request.
+    /// A concurrent request changed the route or instance first, so this one wasn't applied.
+    ///
+    /// The message identifies the conflicting request.
     #[error("{0}")]
     Conflict(String),
 
-    /// The role of this process does not allow the request. Nothing changed. The message names the
-    /// identity.
+    /// This client's role doesn't permit the request, so it wasn't applied.
+    ///
+    /// The message includes the client's identity.
     #[error("{0}")]
     PermissionDenied(String),
 
-    /// A replica and this process did not accept each other's certificates. Nothing was sent.
-    #[error("{request} was not sent, because there is no trusted connection{errors}")]
+    /// TLS authentication with the registry failed, so the request wasn't sent.
+    #[error("TLS authentication with the registry failed, so {request} was not sent{errors}")]
     Unauthenticated {
-        /// The name of the request.
+        /// The RPC name.
         request: &'static str,
-        /// The last error of each replica.
+        /// The last error from each replica.
         errors: AttemptErrors,
     },
 
-    /// No replica processed the request. Nothing changed.
+    /// No replica was able to process the request, so nothing changed.
     #[error(
         "the registry is unavailable: {request} failed on every replica within {after:.1?}{errors}"
     )]
     Unavailable {
-        /// The name of the request.
+        /// The RPC name.
         request: &'static str,
-        /// How long the request was tried.
+        /// Total time spent across all attempts.
         after: Duration,
-        /// The last error of each replica.
+        /// The last error from each replica.
         errors: AttemptErrors,
     },
 
-    /// The response was lost, so the request may have been processed. Check the state before you
-    /// repeat it.
+    /// The response was lost, so the request may or may not have been applied. Check the current
+    /// state before retrying.
     #[error("the outcome of {request} is unknown: {reason}")]
     UnknownOutcome {
-        /// The name of the request.
+        /// The RPC name.
         request: &'static str,
-        /// The reason why there is no response.
+        /// Why no response arrived.
         reason: String,
     },
 
-    /// No endpoint of the service could take the call.
+    /// The service had no instance available to handle the request.
     #[error(
         "no instance of {service}{} {}",
         for_rule(rule),
         no_instance_reason(*known, *not_ready, *without_free_stream, last_error)
     )]
     NoInstance {
-        /// The service called.
+        /// The service name.
         service: String,
         /// The number of instances that this process connects to.
         known: usize,
-        /// How many of them are registered as not ready.
+        /// How many of the known instances are registered as not ready.
         not_ready: usize,
         /// The number of connected endpoints without a free HTTP/2 stream.
         without_free_stream: usize,
         /// The last connection error.
         last_error: Option<String>,
-        /// The rule that matches the call, such as "header x-tester=alice to v42". The numbers are
-        /// then those of its group.
+        /// The rule that matched the request, such as `header x-tester=alice to v42`. If set, the
+        /// counts cover only that rule's group.
         rule: Option<String>,
     },
 
-    /// The connection broke after the call was sent.
-    #[error("the connection to {address} ({service}) broke during the call: {reason}")]
+    /// The request failed at the transport level, and the instance may have processed it.
+    #[error("request to {service} at {address} failed: {reason}")]
     Transport {
-        /// The service called.
+        /// The service name.
         service: String,
-        /// The address of the instance.
+        /// The instance's address.
         address: String,
-        /// The error of the transport.
+        /// The underlying transport error.
         reason: String,
     },
 
-    /// A time limit was exceeded.
-    #[error("{waiting_for} took longer than {after:.1?}")]
+    /// The operation timed out.
+    #[error("timed out after {after:.1?} waiting for {waiting_for}")]
     DeadlineExceeded {
-        /// What took too long.
+        /// What the operation was waiting for.
         waiting_for: String,
-        /// The limit.
+        /// The timeout that expired.
         after: Duration,
     },
 
-    /// An instance cannot listen, or its server has ended with an error.
-    #[error("the instance cannot serve: {}", error_chain(&**.0))]
+    /// An instance failed to listen, or its server exited with an error.
+    #[error("failed to serve: {}", error_chain(&**.0))]
     Serve(BoxError),
 
-    /// An HTTP request is not valid, or its response cannot be used.
+    /// An error from reqwest, such as an invalid request or an undecodable response.
     #[cfg(feature = "reqwest")]
     #[error(transparent)]
     Reqwest(#[from] reqwest::Error),
@@ -142,7 +144,7 @@ pub enum Error {
     )]
     RuntimeShutDown,
 
-    /// Another status that the registry returned.
+    /// Any other status returned by the registry.
     #[error("{} ({:?})", .0.message(), .0.code())]
     Other(Box<Status>),
 }
@@ -167,23 +169,23 @@ fn no_instance_reason(
     }
 
     if known > 0 && not_ready == known {
-        return format!("is ready: {known} known; `trimtab status SERVICE` shows the reasons");
+        return format!("is ready: {known} known; run `trimtab status SERVICE` to see why");
     }
 
     let last_error = match last_error {
-        Some(error) => format!("; the last error was: {error}"),
+        Some(error) => format!("; last error: {error}"),
         None => String::new(),
     };
     format!("can be reached: {known} known, none connected{last_error}")
 }
 
-/// Why a request was refused.
+/// Why a request was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Rejection {
-    /// The text for people. It may change with any release.
+    /// A human-readable explanation. The wording may change in any release.
     pub message: String,
-    /// The reason, the field and the possible overrides, for programs.
+    /// Machine-readable details: the reason code, the offending field and any available overrides.
     pub details: ErrorDetails,
 }
 
@@ -196,18 +198,18 @@ impl From<String> for Rejection {
     }
 }
 
-/// The last error of each replica that was tried.
+/// The last error from each replica that was tried.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AttemptErrors(pub Vec<AttemptError>);
 
-/// The last error of one replica.
+/// The last error from one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttemptError {
     /// The configured endpoint.
     pub endpoint: String,
-    /// The error.
+    /// The error message.
     pub error: String,
-    /// Its cause, if a program can act on it.
+    /// A machine-readable reason code, if there is one.
     pub reason: Option<Reason>,
 }
 
@@ -218,7 +220,7 @@ impl Error {
         Self::Invalid(message.to_string().into())
     }
 
-    /// Whether a time limit was exceeded.
+    /// Returns `true` if this error is a timeout.
     pub fn is_timeout(&self) -> bool {
         match self {
             Self::DeadlineExceeded { .. } => true,
@@ -228,7 +230,7 @@ impl Error {
         }
     }
 
-    /// Converts the status of a replica's response to `request`.
+    /// Converts the status that a replica returned for the RPC named `request`.
     #[doc(hidden)]
     pub fn from_status(request: &'static str, status: Status) -> Self {
         let message = status.message().to_owned();
@@ -254,7 +256,7 @@ impl Error {
         }
     }
 
-    /// Whether the same request can succeed later without a change.
+    /// Returns `true` if retrying the same request later could succeed.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Unavailable { .. }
@@ -294,7 +296,7 @@ impl From<reqwest_middleware::Error> for Error {
     }
 }
 
-/// Clients that tonic generated return a [`Status`]. The error is its source.
+/// Converts to the [`Status`] that tonic clients return, keeping the original error as its source.
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
         let code = match &error {
@@ -360,7 +362,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unavailable_registry_names_each_replica_and_what_it_said() {
+    fn unavailable_error_lists_each_replica_and_its_error() {
         let error = Error::Unavailable {
             request: "Shift",
             after: Duration::from_millis(5_000),
@@ -387,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn statuses_sort_into_what_a_caller_can_act_on() {
+    fn status_codes_map_to_error_variants() {
         let sorted = |status| Error::from_status("Shift", status);
         assert!(matches!(
             sorted(Status::invalid_argument("x")),

@@ -1,12 +1,13 @@
-//! Calls services by HTTP: `http://prices.trimtab/…` goes to an instance of `prices`.
+//! An HTTP client that routes `http://prices.trimtab/…` to an instance of `prices`.
 //!
-//! The calls take the same path as those of a [`Balancer`](crate::Balancer). So they follow the
-//! weights and rules, avoid instances that fail, count for rollouts, and verify the identity of an
-//! instance that serves TLS. The URL begins with `http://` also then.
+//! HTTP requests are handled just like a [`Balancer`](crate::Balancer)'s: they follow weights and
+//! rules, avoid failing instances and feed into canary analysis. Always use `http://` in the URL.
+//! If an instance serves TLS, the client uses it automatically and verifies the instance's
+//! identity.
 //!
-//! [`HttpBuilder::build_service`] returns a tower service for the types of hyper. With the feature
-//! `reqwest`, `build_reqwest` returns a ready-made client, and `build_middleware` a middleware for
-//! your own `reqwest-middleware` stack.
+//! [`HttpBuilder::build_service`] returns a tower service that works with hyper's types. With the
+//! `reqwest` feature, `build_reqwest` returns a ready-made client, and `build_middleware` returns a
+//! middleware for your own `reqwest-middleware` stack.
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -22,22 +23,22 @@
 //!
 //! # Retries
 //!
-//! | what happened | which requests go to another instance |
+//! | Failure | Retried on another instance |
 //! |---|---|
-//! | no connection could be made | all |
-//! | the connection broke before the response | idempotent ones; safe methods such as GET once |
-//! | the status is 500, 502, 503 or 504 | idempotent ones |
+//! | Unable to connect | All requests |
+//! | Connection lost before the response | Idempotent requests, and safe methods like GET (once) |
+//! | Status 500, 502, 503 or 504 | Idempotent requests |
 //!
-//! Mark one request with [`Idempotent`](crate::Idempotent), or all requests of a service with
+//! Mark a single request with [`Idempotent`](crate::Idempotent), or every request to a service with
 //! [`idempotent`](crate::BalancerBuilder::idempotent). A streamed body is never sent twice.
 //!
 //! # Versions and WebSockets
 //!
-//! Requests use HTTP/1.1, unless [`HttpBuilder::http2_prior_knowledge`] is set. HTTP/1.1 cannot
-//! tell a frozen process from a slow one, so set a [`timeout`](HttpBuilder::timeout).
+//! Requests use HTTP/1.1 unless you set [`HttpBuilder::http2_prior_knowledge`]. HTTP/1.1 can't
+//! distinguish a hung server from a slow one, so set a [`timeout`](HttpBuilder::timeout).
 //!
-//! An upgraded connection, such as a WebSocket, is a call in flight until it is closed, and a
-//! teardown waits for it. A time limit applies only until the upgrade.
+//! An upgraded connection, such as a WebSocket, counts as an in-flight request until it closes, so
+//! a teardown waits for it. Timeouts only apply until the upgrade completes.
 //!
 //! ```no_run
 //! # use trimtab_client::{Error, http_client::ClientWithMiddleware};
@@ -48,7 +49,7 @@
 //!     .header("upgrade", "websocket")
 //!     .header("sec-websocket-version", "13")
 //!     .header("sec-websocket-key", key);
-//! // Pass it to `WebSocketStream::from_raw_socket` of tokio-tungstenite.
+//! // Pass this socket to tokio-tungstenite's `WebSocketStream::from_raw_socket`.
 //! let socket = request.send().await?.upgrade().await?;
 //! # Ok(())
 //! # }

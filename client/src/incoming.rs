@@ -1,7 +1,7 @@
-//! The connections that an [`Instance`](crate::Instance) accepts.
+//! Connections accepted by an [`Instance`](crate::Instance).
 //!
-//! With TLS, callers must prove an identity. The instance can read it, to decide which callers may
-//! do what:
+//! With TLS enabled, callers authenticate with a client certificate. You can use their identity to
+//! authorize requests:
 //!
 //! ```
 //! use tonic::{Request, Status};

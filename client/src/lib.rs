@@ -1,122 +1,124 @@
-//! Lets a tonic or axum server join a Trimtab registry, and calls other services by gRPC or HTTP.
+//! Service discovery and client-side load balancing for Trimtab.
 //!
-//! Calls go to the instances that the registry lists. When an operator shifts traffic to a new
-//! release, running callers follow within milliseconds. There is no proxy.
+//! Use this crate to register a tonic or axum server with a Trimtab registry, and to call other
+//! services over gRPC or HTTP. Requests go directly to instances without a proxy. When an operator
+//! shifts traffic to a new release, running clients pick up the change within milliseconds.
 //!
 //! ```sh
 //! cargo add trimtab-client --path ../trimtab/client --features axum,reqwest,tls-aws-lc
 //! ```
 //!
-//! | feature | what it adds |
+//! | Feature | Provides |
 //! |---|---|
-//! | none | serving and calling with tonic 0.14, and a tower service for HTTP calls |
-//! | `axum` | serving with axum 0.8 |
+//! | None | tonic 0.14 clients and servers, and a tower service for HTTP requests |
+//! | `axum` | Serving with axum 0.8 |
 //! | `reqwest` | HTTP requests with reqwest 0.13 and reqwest-middleware 0.5 |
-//! | `tls-aws-lc`, `tls-ring` | TLS. Choose the provider of rustls that your program already has |
+//! | `tls-aws-lc`, `tls-ring` | TLS. Pick the rustls provider that your application already uses |
 //!
-//! # Serve and call
+//! # Getting started
 //!
 //! ```no_run
 //! # use trimtab_proto::demo::v1::inventory_client::InventoryClient;
 //! # fn routes<A, B>(_: A, _: B) -> axum::Router { axum::Router::new() }
 //! # async fn run() -> Result<(), trimtab_client::Error> {
-//! // TRIMTAB_ENDPOINTS names the registry. One client is enough for a process.
+//! // Create one client per process. It finds the registry through TRIMTAB_ENDPOINTS.
 //! let client = trimtab_client::Client::from_env()?;
 //!
-//! // A `Balancer` takes the place of tonic's `Channel`.
+//! // For gRPC, use a `Balancer` in place of tonic's `Channel`.
 //! let inventory = InventoryClient::new(client.service("inventory").connect_lazy()?);
-//! // This one calls URLs such as http://prices.trimtab/items/7.
+//! // For HTTP, use URLs such as http://prices.trimtab/items/7.
 //! let http = client.http().build_reqwest()?;
 //! let app = routes(inventory, http);
 //!
-//! // TRIMTAB_GROUP names the release, and TRIMTAB_HOST this machine.
+//! // TRIMTAB_GROUP sets the release, and TRIMTAB_HOST sets the host to advertise.
 //! let instance = client.instance("storefront").bind("0.0.0.0:8080").await?;
 //! instance.serve(|incoming, stop| axum::serve(incoming, app).with_graceful_shutdown(stop)).await
 //! # }
 //! ```
 //!
-//! [`Instance::serve`] shows the same for tonic, and describes how an instance stops. See
-//! [`Balancer`] and [`http_client`] for the calls.
+//! See [`Instance::serve`] for a tonic example and the graceful shutdown sequence, and [`Balancer`]
+//! and [`http_client`] for sending requests.
 //!
-//! The first group of a service gets all calls. Later groups get no calls until an operator shifts
-//! traffic to them: `trimtab switch catalog v42`. `trimtab serve` starts a registry to try this
-//! with.
+//! To try this locally, start a registry with `trimtab serve`. A service's first group receives all
+//! of its traffic. Later groups stay dark until you shift traffic to them, for example with
+//! `trimtab switch catalog v42`.
 //!
-//! # Terms
+//! # Terminology
 //!
-//! | term | meaning |
+//! | Term | Meaning |
 //! |---|---|
-//! | service | the name that callers use, such as `catalog` |
-//! | group | the instances of one release of a service, such as `v42` (Envoy: cluster) |
-//! | route | the weights of a service's groups, and the [`policy`] for balancing |
-//! | revision | a number that grows with each change in the registry |
-//! | view | route and instances of a service at one revision (xDS: snapshot) |
+//! | service | A name that callers send requests to, such as `catalog` |
+//! | group | All instances of one release, such as `v42` (like an Envoy cluster) |
+//! | route | A service's weights, rules and load balancing [`policy`] |
+//! | revision | A number that increases with every registry change |
+//! | view | A service's route and instances at one revision (like an xDS snapshot) |
 //!
 //! # Service discovery
 //!
-//! A client watches the services that it calls. While the registry is unavailable, calls continue
-//! with the last view. A process that starts in that time serves, but can call only with
-//! the views in [`ClientBuilder::cache_dir`].
+//! The client watches each service that it calls, and keeps using the last view if the registry
+//! becomes unavailable. A process that starts during an outage can still serve requests, but can
+//! only call services whose views are cached in [`ClientBuilder::cache_dir`].
 //!
 //! To run without a registry, see [`ClientBuilder::static_addresses`].
 //!
 //! # Load balancing
 //!
-//! The weights choose the group of a call. The route's [`policy`] chooses an endpoint within the
-//! group. By default, this is the less loaded of two endpoints, by calls in flight and latency.
-//! Only connected endpoints are used. Endpoints that fail more calls than others of their group are
-//! ejected for some time. [`Balancer::explain`] shows why an instance gets calls or not.
+//! The route's weights select a group for each request, and its [`policy`] selects a connected
+//! instance within that group. The default policy picks the less loaded of two random instances,
+//! based on in-flight requests and latency. Instances that fail more often than their peers are
+//! temporarily ejected. Use [`Balancer::explain`] to see why an instance is or isn't receiving
+//! traffic.
 //!
 //! # Retries and deadlines
 //!
-//! A call is sent again to another endpoint if the first has certainly not processed it. Calls that
-//! are marked as [`Idempotent`], or by [`BalancerBuilder::idempotent`], are also retried when an
-//! endpoint fails. [`RetryPolicy`] sets how, and [`BalancerBuilder::hedge_after`] adds hedging.
+//! If an instance definitely didn't process a request, the request is automatically retried on
+//! another one. Requests marked with [`Idempotent`] or [`BalancerBuilder::idempotent`] are also
+//! retried after failures. You can tune this with [`RetryPolicy`], and enable hedging with
+//! [`BalancerBuilder::hedge_after`].
 //!
-//! A [`Deadline`] or `grpc-timeout` applies to all attempts together, and each instance receives
-//! the remaining time. There is no default deadline. When no endpoint can be reached, a call fails
-//! at once, unless [`BalancerBuilder::wait_for_ready`] is set.
+//! A [`Deadline`] or `grpc-timeout` header covers all attempts, and each instance is told how much
+//! time remains. There is no deadline by default. If no instance is reachable, requests fail
+//! immediately unless you set [`BalancerBuilder::wait_for_ready`].
 //!
 //! # TLS
 //!
-//! Set `TRIMTAB_TLS`, or [`ClientBuilder::tls_dir`], to a directory with `tls.crt`, `tls.key` and
-//! `ca.crt`. `trimtab cert` makes them. The process then uses TLS for the registry, for its own
-//! [`Instance`], and for instances that serve TLS. The files may change: new connections use the
-//! new files.
+//! Point `TRIMTAB_TLS` or [`ClientBuilder::tls_dir`] at a directory containing `tls.crt`, `tls.key`
+//! and `ca.crt`, which you can generate with `trimtab cert`. This enables mTLS for the registry,
+//! for your own [`Instance`], and for any other instance that serves TLS. You can replace the files
+//! at runtime, and new connections will use them.
 //!
-//! The registry tells callers which identity registered the instance. They send calls only to a
-//! server that proves this identity. The instance finds the identity of a caller in
-//! [`incoming::Caller`].
+//! Callers verify that each instance authenticates with the identity that registered it. Servers
+//! can read the caller's identity from [`incoming::Caller`].
 //!
-//! [`BalancerBuilder::tls_ca`] is for services whose certificates another CA has signed.
+//! For services whose certificates come from another CA, use [`BalancerBuilder::tls_ca`].
 //!
 //! # Session affinity
 //!
-//! With a [`StickyKey`](sticky::StickyKey), such as a user's id, all calls of the user go to the
-//! same release during a rollout. See [`sticky`].
+//! To keep a user on one release during a rollout, attach a [`StickyKey`](sticky::StickyKey), such
+//! as the user's ID, to their requests. See [`sticky`].
 //!
-//! # Routing by request
+//! # Routing rules
 //!
-//! A rule of the route sends the calls with a header, a cookie or a path to one group:
-//! `trimtab rules catalog --header x-tester=alice --to v42`. Callers need no code for that.
-//! [`propagation`] passes such headers on to the next services.
+//! Rules route requests to a specific group by header, cookie or path, with no changes to the
+//! caller: `trimtab rules catalog --header x-tester=alice --to v42`. Use [`propagation`] to forward
+//! those headers to your dependencies.
 //!
 //! # Other protocols
 //!
-//! [`BalancerBuilder::connect_picker_lazy`] names an endpoint for each call that you make yourself.
-//! [`Client::register`] registers a server that has its own listener.
+//! [`BalancerBuilder::connect_picker_lazy`] selects endpoints for requests that you send yourself,
+//! and [`Client::register`] registers a server that has its own listener.
 //!
 //! # Metrics and traces
 //!
-//! The crate reports to the [`metrics`](https://docs.rs/metrics) and
-//! [`tracing`](https://docs.rs/tracing) facades. Install a recorder for `metrics` 0.25 before the
-//! first call. The [`guide`] lists the metrics, spans and events.
+//! This crate uses the [`metrics`](https://docs.rs/metrics) and
+//! [`tracing`](https://docs.rs/tracing) facades. Install a `metrics` 0.25 recorder before creating
+//! any balancers or HTTP clients. The [`guide`] lists every metric, span and event.
 //!
 //! # Examples and tests
 //!
-//! `client/examples` has a mid tier of three services, a caller, an instance and a sticky
-//! canary. The crate `trimtab-testing` is a fake registry for your tests. Deploy scripts use the
-//! `trimtab` command or the crate `trimtab-admin`.
+//! `client/examples` contains a three-service application, a minimal caller and instance, and a
+//! sticky canary. `trimtab-testing` provides a fake registry for your tests. For deploy scripts,
+//! use the `trimtab` CLI or the `trimtab-admin` crate.
 
 #[cfg(any(doc, doctest))]
 #[doc = include_str!("guide.md")]
@@ -124,7 +126,7 @@ pub mod guide {}
 pub mod http_client;
 pub mod incoming;
 pub mod propagation;
-// The `trimtab` command and `trimtab-admin` send their requests with it.
+// Public only so that the CLI and `trimtab-admin` can share the registry transport.
 #[doc(hidden)]
 pub mod registry;
 pub mod sticky;

@@ -1,4 +1,4 @@
-//! Decides for which release the calls of this process count.
+//! Determines which release this process's outgoing requests are attributed to.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,15 +7,16 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use trimtab_client_core::caller_info::CallerInfo;
 
-/// Describes this process as a caller, and updates its release when it starts an instance.
+/// Publishes this process's caller info, updating its release as instances start.
 #[derive(Debug)]
 pub(crate) struct LocalRelease {
     caller: watch::Sender<Arc<CallerInfo>>,
-    /// The release from the settings or the environment. It may be empty.
+    /// The release from the builder or the environment, or empty if neither sets one.
     configured: String,
-    /// Whether the program has named its release, so that its instances do not change it.
+    /// Whether the release was set explicitly, in which case instances don't override it.
     is_fixed: bool,
-    /// `SERVICE/GROUP` of the instances that this client has started. It keeps at most two.
+    /// The `SERVICE/GROUP` of each started instance. Holds at most two, which is enough to detect
+    /// ambiguity.
     started: Mutex<BTreeSet<String>>,
 }
 
@@ -33,8 +34,10 @@ impl LocalRelease {
         self.caller.subscribe()
     }
 
-    /// Records an instance of this client. With instances of several releases, it is not known
-    /// which of them makes a call, so the configured release applies again.
+    /// Adopts the release of an instance that this client has started.
+    ///
+    /// If its instances belong to different releases, requests can't be attributed to any one of
+    /// them, so this reverts to the configured release.
     pub(crate) fn instance_started(&self, service: &str, group: &str) {
         let release = format!("{service}/{group}");
         let mut started = self.started.lock();

@@ -1,21 +1,21 @@
-//! Metrics of retries. `trimtab_client::guide` lists all metrics.
+//! Retry metrics. See `trimtab_client::guide` for the full list of metrics.
 
 use std::sync::Arc;
 
 use metrics::{Counter, Label, counter};
 
-/// Calls to one service that needed more than one attempt, or got no endpoint.
+/// Per-service counters for retries, hedges and requests that found no endpoint.
 #[derive(Debug)]
 pub(crate) struct ServiceMetrics {
     service: Arc<str>,
-    /// Retries of attempts that the endpoint did not receive.
+    /// Transparent retries, after attempts that never reached the endpoint.
     pub(crate) not_sent: Counter,
     /// Retries after a failure.
     pub(crate) failed: Counter,
     pub(crate) hedged: Counter,
-    /// Retries and hedges that the budget refused.
+    /// Retries and hedges skipped because the budget was exhausted.
     pub(crate) throttled: Counter,
-    /// Calls that ended without an endpoint.
+    /// Requests that failed because no endpoint was available.
     pub(crate) no_instance: Counter,
 }
 
@@ -36,7 +36,7 @@ impl ServiceMetrics {
         }
     }
 
-    /// Counts a retry or hedge of a call to `group` that was sent to another group.
+    /// Counts a retry or hedge that failed over from `group` to another group.
     pub(crate) fn retried_in_other_group(&self, group: &Arc<str>) {
         let labels = vec![
             Label::new("service", Arc::clone(&self.service)),

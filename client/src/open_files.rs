@@ -1,9 +1,9 @@
-//! The limit of open files (`ulimit -n`). Each connection needs a file.
+//! The file descriptor limit (`ulimit -n`), which bounds the number of connections.
 
 use std::io;
 use std::sync::LazyLock;
 
-/// The number of files that this process may open.
+/// This process's soft limit on open file descriptors.
 pub(crate) static FILE_LIMIT: LazyLock<usize> = LazyLock::new(|| {
     #[cfg(unix)]
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
@@ -12,7 +12,7 @@ pub(crate) static FILE_LIMIT: LazyLock<usize> = LazyLock::new(|| {
     files.map_or(usize::MAX, |files| files as usize)
 });
 
-/// Whether an error says that this process has no free file.
+/// Returns `true` if `error` means that the process has run out of file descriptors.
 pub(crate) fn is_exhausted(error: &io::Error) -> bool {
     error.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error())
 }

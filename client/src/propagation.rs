@@ -1,7 +1,8 @@
-//! Passes headers of the request that a server handles on to the calls that it makes.
+//! Propagates headers from a server's incoming requests to its outgoing requests.
 //!
-//! So a tester's header reaches each service of a chain, and each service with a matching rule uses
-//! its new release. The bucket of a [sticky](crate::sticky) call is always passed on.
+//! This carries a routing header through a whole call chain, so that a tester reaches the new
+//! release of every service with a matching rule. The [sticky](crate::sticky) routing bucket is
+//! always propagated.
 //!
 //! ```no_run
 //! # use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
@@ -20,11 +21,11 @@
 //! # }
 //! ```
 //!
-//! The headers are added to each call through a [`Balancer`](crate::Balancer) or an
-//! [HTTP client](crate::http_client) in the task of the handler. A header that the call
-//! has already is not replaced. For other tasks, see [`Propagated`].
+//! The headers are added to every request that the handler's task sends through a
+//! [`Balancer`](crate::Balancer) or an [HTTP client](crate::http_client), unless the request
+//! already sets them. To propagate them to other tasks, see [`Propagated`].
 //!
-//! Anyone can send a header. Remove these headers from the requests of untrusted clients.
+//! Anyone can set these headers, so strip them from untrusted requests.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -38,21 +39,21 @@ tokio::task_local! {
     static CURRENT: Propagated;
 }
 
-/// A layer for servers, such as those of tonic and axum. See the [module](self).
+/// A tower layer that enables header propagation in a server, such as tonic or axum. See the
+/// [module documentation](self).
 #[derive(Debug, Clone)]
 pub struct PropagateLayer {
     names: Arc<[HeaderName]>,
 }
 
-/// The service of [`PropagateLayer`].
+/// The middleware created by [`PropagateLayer`].
 #[derive(Debug, Clone)]
 pub struct Propagate<S> {
     names: Arc<[HeaderName]>,
     inner: S,
 }
 
-/// The headers that are passed on. Use it to take them into another task, or into the stream of a
-/// response:
+/// The headers being propagated. Use this to carry them into a spawned task or a response stream:
 ///
 /// ```
 /// # use trimtab_client::propagation::Propagated;
@@ -67,7 +68,7 @@ pub struct Propagated(HeaderMap);
 // === impl PropagateLayer ===
 
 impl PropagateLayer {
-    /// Passes on these headers, and [`BUCKET_HEADER`].
+    /// Creates a layer that propagates the given headers, plus [`BUCKET_HEADER`].
     pub fn new(names: impl IntoIterator<Item = HeaderName>) -> Self {
         Self {
             names: names.into_iter().chain([BUCKET_HEADER]).collect(),
@@ -100,7 +101,8 @@ impl<S: Service<Request<B>>, B> Service<Request<B>> for Propagate<S> {
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let mut headers = Propagated::default();
         copy_missing(self.names.iter(), request.headers(), &mut headers.0);
-        // A proxy can make its call before the future is polled.
+        // Set the scope for `call` too, since a proxy may start its outgoing request before the
+        // future is polled.
         let response = CURRENT.sync_scope(headers.clone(), || self.inner.call(request));
         CURRENT.scope(headers, response)
     }
@@ -109,28 +111,28 @@ impl<S: Service<Request<B>>, B> Service<Request<B>> for Propagate<S> {
 // === impl Propagated ===
 
 impl Propagated {
-    /// The headers of the request that this task handles. Empty outside of a [`PropagateLayer`].
+    /// Returns the headers from the request being handled, or none outside a [`PropagateLayer`].
     pub fn current() -> Self {
         CURRENT.try_with(Self::clone).unwrap_or_default()
     }
 
-    /// Adds these headers to the calls that `future` makes.
+    /// Runs `future`, adding these headers to any requests that it sends.
     pub fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, future)
     }
 
-    /// The headers, for calls that do not use this crate.
+    /// Returns the headers, so that you can add them to requests sent with another client.
     pub fn headers(&self) -> &HeaderMap {
         &self.0
     }
 
     pub(crate) fn add_current_to(headers: &mut HeaderMap) {
-        // Fails outside of a scope, where there is nothing to add.
+        // `try_with` only fails outside a scope, where there is nothing to propagate.
         let _ = CURRENT.try_with(|Self(current)| copy_missing(current.keys(), current, headers));
     }
 }
 
-/// Copies all values of the headers with these names, unless `to` has the header.
+/// Copies every value of each named header that isn't already present in `to`.
 pub(crate) fn copy_missing<'a>(
     names: impl Iterator<Item = &'a HeaderName>,
     from: &HeaderMap,

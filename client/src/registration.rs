@@ -1,4 +1,8 @@
-//! Registers an instance, keeps it registered, and drains it.
+//! Registers an instance, keeps its lease alive and drains it.
+//!
+//! All of a client's leases are renewed over one keepalive stream. If the registry reports a lease
+//! as lost, a per-instance task re-registers with the latest desired status. Draining stops
+//! re-registration first, so that an instance can't reappear while it's shutting down.
 
 pub(crate) mod caller_acks;
 pub(crate) mod keepalive;
@@ -22,15 +26,15 @@ use crate::registration::registered::{NO_TIMEOUT, RegisteredInstance};
 use crate::registry::failed_attempt::Retry;
 use crate::registry::replicas::DEFAULT_TIMEOUT;
 
-/// A good timeout for [`Registration::drain`], 10 seconds. A new route reaches every live caller in
-/// less time.
+/// The recommended timeout for [`Registration::drain`] (10 seconds), which is long enough for a
+/// change to reach every live caller.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Identifies this process in all its registrations. With it, the registry notices when another
-/// process registers the same address.
+/// A random ID shared by this process's registrations, which lets the registry detect when a
+/// different process takes over an address.
 static PROCESS_ID: LazyLock<u32> = LazyLock::new(|| rand::random_range(1..=u32::MAX));
 
-/// Settings of a [`Registration`]. Created by [`Client::register`](crate::Client::register).
+/// Configures a [`Registration`]. Created by [`Client::register`](crate::Client::register).
 #[derive(Clone)]
 #[must_use = "call start() to register"]
 pub struct RegistrationBuilder {
@@ -42,23 +46,23 @@ pub struct RegistrationBuilder {
     startup_timeout: Option<Duration>,
 }
 
-/// Whether an instance takes calls.
+/// Whether an instance is ready for traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Readiness {
-    /// The instance takes no calls yet. Callers may connect already.
+    /// The instance receives no traffic, although callers may connect in advance.
     Starting,
-    /// The instance takes calls.
+    /// The instance can receive traffic.
     Ready,
 }
 
-/// The version of HTTP that an instance speaks.
+/// The HTTP version that an instance serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Protocol {
     /// HTTP/1.1.
     Http1,
-    /// HTTP/2, also for gRPC.
+    /// HTTP/2, including gRPC.
     Http2,
 }
 
@@ -66,17 +70,17 @@ pub enum Protocol {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Drained {
-    /// Whether all callers have confirmed that they send no new calls.
+    /// Whether every caller confirmed that it has stopped sending new requests.
     pub complete: bool,
-    /// The names of callers that have not confirmed this, at most 100.
+    /// The names of up to 100 callers that didn't confirm in time.
     pub laggards: Vec<String>,
 }
 
-/// A registered instance. It stays registered until it is drained, deregistered or dropped.
+/// A handle that keeps an instance registered until it's drained, deregistered or dropped.
 ///
-/// The registration is renewed in the background. If it is lost, the instance registers again. When
-/// this value is dropped, callers prefer other instances at once, and the registry removes the
-/// instance after its TTL.
+/// The lease is renewed in the background, and the instance automatically re-registers if it's
+/// lost. Dropping the handle stops the renewals, so callers start preferring other instances and
+/// the registry removes this one when its TTL expires.
 pub struct Registration {
     instance: Arc<RegisteredInstance>,
     _stop: DropGuard,
@@ -105,38 +109,41 @@ impl RegistrationBuilder {
         }
     }
 
-    /// An id that is unique within the service, 1 to 253 characters of `[A-Za-z0-9._-]`. Default:
-    /// the address.
+    /// Sets the instance ID, which must be unique within the service. Defaults to the address.
     ///
-    /// Use the same id after a restart if an operator's `trimtab instance drain` should stay in
-    /// effect.
+    /// IDs consist of 1 to 253 characters from `[A-Za-z0-9._-]`. Use a stable ID if
+    /// `trimtab instance drain` should stay in effect across restarts.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
         self
     }
 
-    /// The zone that the instance runs in. A route can prefer instances of the caller's zone.
-    /// Default: the zone of the client.
+    /// Sets the instance's zone for zone-aware routing. Defaults to the client's zone.
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.instance.zone = zone.into();
         self
     }
 
-    /// The share of calls relative to other instances of the group, 1 to 10,000. Default: 100.
+    /// Sets the instance's capacity, from 1 to 10,000. Defaults to 100.
+    ///
+    /// A group's traffic is divided among its instances in proportion to their capacity.
     pub fn capacity(mut self, capacity: u32) -> Self {
         self.instance.capacity = capacity;
         self
     }
 
-    /// Adds a key and value that callers can read. An instance has at most 32 pairs and 4 KiB in
-    /// total. A key has 1 to 64 bytes, and a value at most 512 bytes.
+    /// Adds a metadata entry that callers can read.
+    ///
+    /// An instance can have up to 32 entries, totaling 4 KiB. Keys must be 1 to 64 bytes, and
+    /// values at most 512 bytes.
     pub fn metadata(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.instance.metadata.insert(key.into(), value.into());
         self
     }
 
-    /// The version of HTTP that the instance speaks. Envoy converts each request to it. Default:
-    /// Envoy uses the version of each request.
+    /// Sets the HTTP version that Envoy uses to reach this instance.
+    ///
+    /// By default, Envoy forwards each request with the version that it arrived in.
     pub fn protocol(self, protocol: Protocol) -> Self {
         let name = match protocol {
             Protocol::Http1 => "http1",
@@ -145,33 +152,37 @@ impl RegistrationBuilder {
         self.metadata("trimtab.protocol", name)
     }
 
-    /// The Prometheus endpoint of the instance: `/PATH`, or `:PORT/PATH` for another port. Rollouts
-    /// then also judge the release by these metrics. `trimtab check SERVICE` shows whether that
-    /// works.
+    /// Sets the instance's Prometheus endpoint, as `/PATH`, or `:PORT/PATH` for a different port.
+    ///
+    /// Rollouts include these metrics in canary analysis. Run `trimtab check SERVICE` to verify
+    /// that they can be scraped.
     pub fn metrics(self, endpoint: impl Into<String>) -> Self {
         self.metadata(trimtab_proto::metrics_endpoint::KEY, endpoint)
     }
 
-    /// Identifies the process that listens at the address. Default: this process.
+    /// Identifies the process listening at the address. Defaults to the current process.
     ///
-    /// Set it in a program that registers other processes. Use a random number for each process, or
-    /// 0 to distinguish them by id. When another process registers the same address, and the old
-    /// instance sends no keepalives, the registry removes the old instance at once.
+    /// When registering other processes, use a random number for each, or 0 to tell them apart by
+    /// instance ID. If a different process registers the same address and the old instance has
+    /// stopped sending keepalives, the registry removes the old instance immediately.
     #[doc(hidden)]
     pub fn process_id(mut self, process_id: u32) -> Self {
         self.request.process_id = process_id;
         self
     }
 
-    /// How long the instance stays registered after its last keepalive, 3 seconds to 10 minutes.
-    /// Default: 15 seconds. Keepalives are sent three times in this period.
+    /// Sets how long the instance stays registered after its last keepalive.
+    ///
+    /// The TTL must be between 3 seconds and 10 minutes, and defaults to 15 seconds. Keepalives are
+    /// sent three times per TTL.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
         self
     }
 
-    /// Whether the instance serves TLS, with the certificate of this client. Callers then send
-    /// calls only to a server that proves the same identity. Default: no.
+    /// Declares that the instance serves TLS with this client's certificate. Defaults to `false`.
+    ///
+    /// Callers then require the server to authenticate with this client's identity.
     pub fn tls(mut self, serves_tls: bool) -> Self {
         self.request.tls = serves_tls;
         self
@@ -184,22 +195,24 @@ impl RegistrationBuilder {
         self
     }
 
-    /// How long [`start`](Self::start) tries while no replica of the registry answers. Default: no
-    /// limit.
+    /// Limits how long [`start`](Self::start) retries while the registry is unavailable. Unlimited
+    /// by default.
     #[doc(hidden)]
     pub fn startup_timeout(mut self, limit: Duration) -> Self {
         self.startup_timeout = Some(limit);
         self
     }
 
-    /// Registers the instance and sends keepalives from now on. Call it when the server listens.
+    /// Registers the instance and starts sending keepalives.
     ///
-    /// While the registry is unavailable, it waits and tries again.
+    /// Call this once the server is listening. It keeps retrying while the registry is unavailable.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the message names the field, its value and the rule. [`Error::Rejected`]:
-    /// for example, the group is being torn down. [`Error::PermissionDenied`] and
-    /// [`Error::Unauthenticated`]: the certificate does not allow it.
+    ///
+    /// - [`Error::Invalid`] if a setting is invalid.
+    /// - [`Error::Rejected`] if, for example, the group is being torn down.
+    /// - [`Error::PermissionDenied`] or [`Error::Unauthenticated`] if the client's certificate
+    ///   doesn't permit the registration.
     pub async fn start(self) -> Result<Registration, Error> {
         let limit = self.startup_timeout.unwrap_or(NO_TIMEOUT);
         let registration = self.prepare()?;
@@ -207,18 +220,17 @@ impl RegistrationBuilder {
         Ok(registration)
     }
 
-    /// Sets the group, and the address that callers connect to.
     pub(crate) fn with_group_and_address(mut self, group: String, address: String) -> Self {
         self.instance.group = group;
         self.instance.address = address;
         self
     }
 
-    /// Returns a registration that has no lease yet.
+    /// Creates the registration without contacting the registry, so it has no lease yet.
     pub(crate) fn prepare(mut self) -> Result<Registration, Error> {
         if let Some(ttl) = self.ttl {
             let converted = prost_types::Duration::try_from(ttl).map_err(|_| {
-                Error::invalid(format!("ttl {ttl:?} must be 3 seconds to 10 minutes"))
+                Error::invalid(format!("invalid TTL {ttl:?}: must be between 3 seconds and 10 minutes"))
             })?;
             self.request.ttl = Some(converted);
         }
@@ -267,26 +279,27 @@ impl fmt::Debug for RegistrationBuilder {
 // === impl Registration ===
 
 impl Registration {
-    /// Gets the first lease. Tries for up to `limit` while the registry is unavailable.
+    /// Acquires the first lease, retrying for up to `limit` while the registry is unavailable.
     pub(crate) async fn register_with_timeout(&self, limit: Duration) -> Result<(), Error> {
         self.instance.register_with_timeout(limit).await
     }
 
-    /// The name of the service.
+    /// Returns the service name.
     pub fn service(&self) -> &str {
         &self.instance.lease.key.service
     }
 
-    /// The id of the instance.
+    /// Returns the instance ID.
     pub fn id(&self) -> &str {
         &self.instance.lease.key.instance_id
     }
 
-    /// Sets whether the instance takes calls.
+    /// Sets whether the instance is ready for traffic.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] or [`Error::UnknownOutcome`]: no replica answered within 5 seconds.
-    /// The new state is then sent with the next registration, if there is another registration.
+    ///
+    /// Returns [`Error::Unavailable`] or [`Error::UnknownOutcome`] if no replica responds within 5
+    /// seconds. The new state is only resent if the instance later has to re-register.
     pub async fn set_readiness(&self, readiness: Readiness) -> Result<(), Error> {
         let status = match readiness {
             Readiness::Starting => wire::InstanceStatus::Starting,
@@ -296,12 +309,13 @@ impl Registration {
     }
 
     /// Sets [`Readiness::Starting`] with a reason, such as "no connection to the database".
-    /// `trimtab status` and the console show its first 512 bytes.
     ///
-    /// Each call is a write to the registry, so call it only when the reason changes.
+    /// `trimtab status` and the console show the reason's first 512 bytes. Each call writes to the
+    /// registry, so only call this when the reason changes.
     ///
     /// # Errors
-    /// The errors are those of [`set_readiness`](Self::set_readiness).
+    ///
+    /// See [`set_readiness`](Self::set_readiness).
     pub async fn set_not_ready(&self, reason: &str) -> Result<(), Error> {
         self.set_status(wire::InstanceStatus::Starting, reason)
             .await
@@ -309,92 +323,100 @@ impl Registration {
 
     async fn set_status(&self, status: wire::InstanceStatus, reason: &str) -> Result<(), Error> {
         self.instance.set_desired_status(status, reason);
-        // A lost lease is no error here, because the next registration carries the new status.
+        // A lost lease isn't an error here, because re-registering will send the new status.
         self.instance.send_status(DEFAULT_TIMEOUT).await?;
         Ok(())
     }
 
-    /// Waits until the registry asks the instance to shut down, because its group is being torn
-    /// down. Then call [`drain`](Self::drain).
+    /// Waits until the registry asks the instance to shut down because its group is being torn
+    /// down.
+    ///
+    /// Call [`drain`](Self::drain) when this returns.
     pub async fn shutdown_requested(&self) {
         let mut requested = self.instance.lease.shutdown_requested.subscribe();
-        // Fails only when the sender is dropped, but `self` owns it.
+        // This can't fail, because `self` keeps the sender alive.
         let _ = requested.wait_for(|requested| *requested).await;
     }
 
-    /// Whether the registry has asked the instance to shut down.
+    /// Returns `true` if the registry has asked the instance to shut down.
     pub fn is_shutdown_requested(&self) -> bool {
         *self.instance.lease.shutdown_requested.borrow()
     }
 
-    /// Waits until an operator has drained the instance with `trimtab instance drain`. It then gets
-    /// no new calls. The drain can be older than this process. The crate also logs it as a warning.
+    /// Waits until an operator takes the instance out of rotation with `trimtab instance drain`.
+    ///
+    /// The drain may predate this process. It's also logged as a warning.
     #[doc(hidden)]
     pub async fn drained_by_operator(&self) {
         let mut drained = self.instance.lease.drained.subscribe();
-        // Fails only when the sender is dropped, but `self` owns it.
+        // This can't fail, because `self` keeps the sender alive.
         let _ = drained.wait_for(|drained| *drained).await;
     }
 
-    /// Waits until no drain by an operator applies to the instance.
+    /// Waits until the instance is no longer drained by an operator.
     #[doc(hidden)]
     pub async fn undrained(&self) {
         let mut drained = self.instance.lease.drained.subscribe();
         let _ = drained.wait_for(|drained| !drained).await;
     }
 
-    /// Waits until no replica of the registry answers keepalives, and returns the last error.
-    /// Callers continue to call this instance. The registration continues when the registry is
-    /// available again.
+    /// Waits until no replica is responding to keepalives, and returns the last error.
+    ///
+    /// The instance keeps receiving traffic during the outage, and keepalives resume when the
+    /// registry recovers.
     #[doc(hidden)]
     pub async fn registry_unavailable(&self) -> String {
         let mut unavailable = self.instance.client.leases().unavailable();
         let reason = unavailable.wait_for(Option::is_some).await;
-        // Fails only when the sender is dropped, but `self` owns it.
+        // The wait can't fail, because `self` keeps the sender alive.
         reason
             .ok()
             .and_then(|unavailable| unavailable.clone())
             .unwrap_or_default()
     }
 
-    /// Waits until the registry answers keepalives.
+    /// Waits until the registry is responding to keepalives.
     #[doc(hidden)]
     pub async fn registry_available(&self) {
         let mut unavailable = self.instance.client.leases().unavailable();
         let _ = unavailable.wait_for(Option::is_none).await;
     }
 
-    /// Removes the instance from the service without a failed call. Stops new calls, waits until
-    /// every caller has confirmed that, and deregisters the instance. Waits at most `timeout`;
-    /// [`DRAIN_TIMEOUT`] is a good value.
+    /// Gracefully removes the instance from its service.
     ///
-    /// After this, shut the server down gracefully: it may still receive and process calls that
-    /// were sent before. This function does not wait for callers that are not connected to the
-    /// registry. They notice when the server closes their connections.
+    /// This tells callers to stop sending new requests, waits up to `timeout` for them to confirm,
+    /// and then deregisters. [`DRAIN_TIMEOUT`] is the recommended timeout.
+    ///
+    /// Shut the server down gracefully afterward, since requests that were already sent may still
+    /// arrive. Callers that are disconnected from the registry aren't waited for, and only find out
+    /// when the server closes their connections.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] or [`Error::UnknownOutcome`]: no replica answered. If all replicas
-    /// refuse connections, it tries for a second. Otherwise it tries for `timeout`, but at least 5
-    /// seconds. The registry then removes the instance after its TTL.
+    ///
+    /// Returns [`Error::Unavailable`] or [`Error::UnknownOutcome`] if no replica responds within
+    /// `timeout` or 5 seconds, whichever is longer. If every replica refuses connections, this
+    /// gives up after one second. In either case, the instance is removed when its TTL expires.
     pub async fn drain(self, timeout: Duration) -> Result<Drained, Error> {
         let drained = self.stop_traffic(timeout).await?;
         self.deregister().await?;
         Ok(drained)
     }
 
-    /// The first part of [`drain`](Self::drain): stops new calls and waits until every caller has
-    /// confirmed that. The instance stays registered as DRAINING, so operators can see it. Call
-    /// [`deregister`](Self::deregister) when the last call has ended.
+    /// Like [`drain`](Self::drain), but leaves the instance registered.
+    ///
+    /// Operators see the instance as draining until you call [`deregister`](Self::deregister),
+    /// which you should do once in-flight requests have completed.
     ///
     /// # Errors
-    /// The errors are those of [`drain`](Self::drain). After an error, it may be called again.
+    ///
+    /// See [`drain`](Self::drain). It's safe to call this again after an error.
     pub async fn stop_traffic(&self, timeout: Duration) -> Result<Drained, Error> {
         let started = Instant::now();
         self.instance.stop_registering().await;
 
         let total_timeout = timeout.max(DEFAULT_TIMEOUT);
         let Some(revision) = self.instance.send_status(total_timeout).await? else {
-            // The lease was lost, so the instance is in no view, and there are no acks to wait for.
+            // Without a lease, the instance isn't in any view, so there are no acks to wait for.
             return Ok(Drained {
                 complete: true,
                 laggards: Vec::new(),
@@ -406,21 +428,27 @@ impl Registration {
         Ok(wait_for_acks(replicas, self.service(), revision, remaining).await)
     }
 
-    /// Removes the instance at once. Calls that were just sent to it may fail;
-    /// [`drain`](Self::drain) avoids that.
+    /// Removes the instance immediately.
+    ///
+    /// Requests that were just sent to it may fail. Use [`drain`](Self::drain) to avoid that.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] or [`Error::UnknownOutcome`]: no replica answered within 5 seconds.
-    /// The registry then removes the instance after its TTL at the latest.
+    ///
+    /// Returns [`Error::Unavailable`] or [`Error::UnknownOutcome`] if no replica responds within 5
+    /// seconds. The instance is still removed when its TTL expires.
     pub async fn deregister(self) -> Result<(), Error> {
         self.deregister_inner(None).await
     }
 
-    /// As [`deregister`](Self::deregister), for a supervisor whose program has ended by itself. A
-    /// rollout counts this as a restart. For a signal, `exit_code` is 128 plus its number.
+    /// Like [`deregister`](Self::deregister), but reports that a supervised process exited on its
+    /// own.
+    ///
+    /// Rollouts count this as a restart. If the process was killed by a signal, `exit_code` is 128
+    /// plus the signal number.
     ///
     /// # Errors
-    /// The errors are those of [`deregister`](Self::deregister).
+    ///
+    /// See [`deregister`](Self::deregister).
     #[doc(hidden)]
     pub async fn deregister_exited(self, exit_code: u32) -> Result<(), Error> {
         self.deregister_inner(Some(exit_code)).await
@@ -429,7 +457,7 @@ impl Registration {
     async fn deregister_inner(self, exit_code: Option<u32>) -> Result<(), Error> {
         self.instance.stop_registering().await;
         let lease = self.instance.lease.reference();
-        // The keepalives end first, so that the lease expires even if the request below fails.
+        // Stop keepalives first, so that the lease expires even if the request below fails.
         self.instance.client.leases().remove(&self.instance.lease);
         let Some(lease) = lease else {
             return Ok(());

@@ -1,4 +1,9 @@
-//! Follows the views of the registry, and sends requests to its replicas.
+//! Communication with the registry.
+//!
+//! `Replicas` sends each request to the current replica, and fails over when it's safe to retry. On
+//! top of that, a background task keeps one watch stream open, publishes views to the balancers,
+//! and sends back their acks and load reports. Losing the stream never discards a view, so traffic
+//! keeps flowing during a registry outage.
 
 pub(crate) mod cache;
 mod connector;

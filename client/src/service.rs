@@ -1,4 +1,9 @@
-//! One service, shared by its callers: its endpoints and the current picker.
+//! Per-service routing state, shared by the service's balancers.
+//!
+//! A background worker owns the endpoint set, and publishes a new immutable picker whenever the
+//! view, a connection or an ejection changes. Requests load the current picker without locking. The
+//! worker waits for the previous picker to be released before acking a view, so that an ack means
+//! new requests are following that view.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,18 +33,17 @@ use crate::metrics::ServiceMetrics;
 use crate::registry::subscriptions::Subscription;
 use crate::throttle::throttle_delay;
 
-/// The maximum number of calls that wait for an endpoint. Further calls fail at once. Each waiting
-/// call needs a few kB.
+/// Maximum requests that can wait for an endpoint, at a few kB each. Any more fail immediately.
 const WAITING_REQUESTS_MAX: usize = 10_000;
 
-/// Calls without `wait_for_ready` fail if the registry has sent no view in this time.
+/// How long a request without `wait_for_ready` waits for the registry's first view.
 const FIRST_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An ack is sent when no call uses the former picker. A suspended thread can delay the ack by at
-/// most this time.
+/// How long an ack waits for the previous picker to be released, in case a thread holding it is
+/// suspended.
 const PICKER_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The endpoints of one service and the current picker, shared by its balancers.
+/// A handle to a service's endpoints and current picker.
 #[derive(Debug)]
 pub(crate) struct ServiceChannel {
     shared: Arc<Shared>,
@@ -51,18 +55,18 @@ pub(crate) struct ServiceChannel {
     _streams: Arc<DropGuard>,
 }
 
-/// State that calls read and the worker writes.
+/// State that the worker writes and requests read.
 #[derive(Debug)]
 struct Shared {
     service: Arc<str>,
     picker: ArcSwap<Picker<Arc<Endpoint>>>,
-    /// Whether the picker uses a view from the cache on disk.
+    /// Whether the picker's view came from the disk cache.
     uses_cached_view: AtomicBool,
-    /// The number of pickers so far. Calls that wait for an endpoint watch it.
+    /// Incremented for each new picker, to wake requests that are waiting for an endpoint.
     version: watch::Sender<u64>,
     context: Arc<ConnectionContext>,
     metrics: ServiceMetrics,
-    /// Limits the number of calls that wait for an endpoint.
+    /// Limits how many requests can wait for an endpoint.
     waiting: Semaphore,
 }
 
@@ -73,12 +77,12 @@ struct Worker {
     endpoint_set: EndpointSet<Subchannel>,
 }
 
-/// What makes the worker run.
+/// Why the worker woke up.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Event {
     View,
     Connections,
-    /// Time has passed, or calls have failed.
+    /// A timer fired, or an endpoint reached its failure limit.
     Check,
 }
 
@@ -150,44 +154,44 @@ impl ServiceChannel {
         Ok(())
     }
 
-    /// The revision of the view in use; 0 before the first view.
+    /// Returns the current view's revision, or 0 before the first view.
     pub(crate) fn revision(&self) -> u64 {
         self.shared.picker.load().revision()
     }
 
-    /// Whether the view in use came from the cache on disk.
+    /// Returns `true` if the current view came from the disk cache.
     pub(crate) fn uses_cached_view(&self) -> bool {
         self.shared.uses_cached_view.load(Ordering::Acquire)
     }
 
-    /// Which instances take calls, and why the others do not.
+    /// Returns a snapshot showing which instances receive traffic, and why the others don't.
     pub(crate) fn explain(&self) -> Explanation {
         let picker = self.shared.picker.load_full();
         picker.explain(self.service(), Instant::now())
     }
 
-    /// Waits until calls use the first view.
+    /// Waits until the first picker has been published.
     pub(crate) async fn first_picker(&self) {
         let mut version = self.shared.version.subscribe();
-        // Fails only when the sender is dropped, but `self` owns it.
+        // This can't fail, because `self` keeps the sender alive.
         let _ = version.wait_for(|version| *version > 0).await;
     }
 
-    /// Whether new calls can go to this endpoint. It may come from an earlier view.
+    /// Returns `true` if `endpoint`, which may come from an earlier view, is still in rotation.
     pub(crate) fn accepts_requests(&self, endpoint: &Endpoint) -> bool {
         let is_same = |other: &Arc<Endpoint>| Arc::ptr_eq(&other.connection, &endpoint.connection);
         self.shared.picker.load().can_pick(&endpoint.group, is_same)
     }
 
-    /// Waits until no new calls can go to this endpoint.
+    /// Waits until `endpoint` is out of rotation.
     pub(crate) async fn wait_until_withdrawn(&self, endpoint: &Endpoint) {
         let mut version = self.shared.version.subscribe();
-        // Fails only when the sender is dropped, but `self` owns it.
+        // This can't fail, because `self` keeps the sender alive.
         let _ = version.wait_for(|_| !self.accepts_requests(endpoint)).await;
     }
 
-    /// Counts a call whose group cannot be reached. Call it once for each call, before its first
-    /// pick.
+    /// Counts the request if its intended group is unreachable. Call this once per request, before
+    /// the first pick.
     pub(crate) fn count_if_unreachable(
         &self,
         request: Option<&request::Parts>,
@@ -197,20 +201,20 @@ impl ServiceChannel {
         picker.count_if_unreachable(request, affinity, Instant::now);
     }
 
-    /// The group to which a rule sends this call now.
+    /// Returns the group that a rule currently routes `request` to, if any.
     pub(crate) fn rule_group(&self, request: Option<&request::Parts>) -> Option<Arc<str>> {
         self.shared.picker.load().rule_group(request?)
     }
 
-    /// Picks an endpoint for one attempt of a call. `choice` and `tried` come from its earlier
-    /// attempts.
+    /// Picks an endpoint for an attempt. `choice` and `tried` carry state from earlier attempts.
     ///
-    /// If no endpoint is available, it waits as gRPC does. With `wait_for_ready`, it waits until
-    /// `deadline`. Without it, it waits only for the first view, and while an endpoint is being
-    /// connected or has no free stream.
+    /// Waiting follows gRPC's semantics. With `wait_for_ready`, this waits until `deadline`.
+    /// Without it, this only waits for the first view, a pending connection or a free stream.
     ///
     /// # Errors
-    /// [`Error::NoInstance`]: no endpoint was available, or too many calls wait.
+    ///
+    /// Returns [`Error::NoInstance`] if no endpoint became available or too many requests are
+    /// waiting.
     pub(crate) async fn pick(
         &self,
         mut choice: Option<GroupChoice>,
@@ -238,8 +242,8 @@ impl ServiceChannel {
         let picked = async {
             loop {
                 version.borrow_and_update();
-                // This future is created before the pick, so that it notices a stream that is
-                // freed between a failed pick and the wait.
+                // Subscribe before picking, so that we can't miss a stream being freed between a
+                // failed pick and the wait.
                 let stream_freed = self.shared.context.stream_freed.notified();
                 let can_wait = wait_for_ready || self.shared.should_wait(request);
                 if let Some(in_flight) = self.shared.try_pick(&mut choice, tried, request, affinity)
@@ -268,8 +272,9 @@ impl ServiceChannel {
         Ok(in_flight)
     }
 
-    /// Until when a call waits for an endpoint. Without `wait_for_ready`, it waits at most
-    /// [`FIRST_VIEW_TIMEOUT`] for the first view, even if its own `deadline` is later.
+    /// Returns when to stop waiting for an endpoint.
+    ///
+    /// Without `wait_for_ready`, the wait for the first view is capped at [`FIRST_VIEW_TIMEOUT`].
     fn wait_deadline(
         &self,
         wait_for_ready: bool,
@@ -283,18 +288,18 @@ impl ServiceChannel {
         Some(deadline.map_or(first_view_by, |deadline| deadline.min(first_view_by)))
     }
 
-    /// The error of a call that found no endpoint.
+    /// Builds the most informative error for a request that found no endpoint.
     fn no_endpoint_error(&self, request: Option<&request::Parts>) -> Error {
         let mut error = self.shared.no_instance(request);
 
         let reason = match *self.subscription.view_state().borrow() {
-            ViewState::Unknown => "the registry has not answered yet; check TRIMTAB_ENDPOINTS",
+            ViewState::Unknown => "the registry has not responded yet; check TRIMTAB_ENDPOINTS",
             ViewState::Absent { .. } => {
-                "no service of this name is registered, or it has never had a ready instance"
+                "the service is not registered, or has never had a ready instance"
             }
             _ => return error,
         };
-        // If TLS has prevented the first view, that error explains more than a missing instance.
+        // If a TLS failure blocked the first view, report that as the root cause.
         if self.revision() == 0
             && let Some(untrusted) = self.subscription.untrusted()
         {
@@ -307,8 +312,8 @@ impl ServiceChannel {
         error
     }
 
-    /// Like [`ServiceChannel::pick`], without waiting. Returns the choice for the next try if no
-    /// endpoint is available.
+    /// Like [`ServiceChannel::pick`], but never waits. On failure, returns the `choice` to pass
+    /// next time.
     pub(crate) fn pick_now(
         &self,
         mut choice: Option<GroupChoice>,
@@ -324,8 +329,10 @@ impl ServiceChannel {
 // === impl Shared ===
 
 impl Shared {
-    /// Picks once, without waiting. It holds the picker until the call has started. So the ack is
-    /// sent after the last call that uses the former picker.
+    /// Picks an endpoint without waiting.
+    ///
+    /// The picker is held until the request is counted as in flight, so a newer view isn't acked
+    /// while a request is still being routed with the old one.
     fn try_pick(
         &self,
         choice: &mut Option<GroupChoice>,
@@ -345,8 +352,8 @@ impl Shared {
                 Protocol::Http2 { .. } => match endpoint.connection.acquire_stream() {
                     Some(stream) => Some(stream),
                     None => {
-                        // Another call took the last stream, so the next pick skips this
-                        // endpoint. The call keeps its group, or the weights would be skewed.
+                        // Another request took the last stream, so pick again. Stay in the same
+                        // group to avoid skewing the weights.
                         let group = || GroupChoice::Turn(Arc::clone(&endpoint.group));
                         choice.get_or_insert_with(group);
                         continue;
@@ -428,8 +435,8 @@ impl Worker {
                 Event::Check => self.refresh(),
             }
 
-            // The pause limits the CPU time of this task. Views need none, because the watch stream
-            // pauses between them already.
+            // Throttle to limit this task's CPU use. View updates are already throttled by the
+            // watch stream.
             if event != Event::View
                 && let Some(delay) = throttle_delay(started)
             {
@@ -442,7 +449,7 @@ impl Worker {
         }
     }
 
-    /// Uses a new view. Then reports that it is in use, so that the ack is sent.
+    /// Switches to a new view, then marks it as applied so that it can be acked.
     async fn apply(&mut self, newest: ViewState) {
         let Some(view) = newest.view() else {
             return;
@@ -463,7 +470,8 @@ impl Worker {
             .uses_cached_view
             .store(matches!(source, Source::Disk { .. }), Ordering::Release);
 
-        // The ack promises that no call starts with the former picker, so it waits for its users.
+        // An ack promises that no new request will use the old picker, so wait for it to be
+        // released.
         let replaced = self.swap_picker();
         let since = Instant::now();
         while Arc::strong_count(&replaced) > 1 && since.elapsed() < PICKER_RELEASE_TIMEOUT {
@@ -472,14 +480,14 @@ impl Worker {
         self.subscription.view_applied(newest.revision(), source);
     }
 
-    /// Rebuilds the picker if time or failed calls have changed something.
+    /// Runs periodic maintenance and rebuilds the picker if anything changed.
     fn refresh(&mut self) {
         if self.tick() {
             self.swap_picker();
         }
     }
 
-    /// Runs the checks of the endpoint set. Returns whether the picker must be rebuilt.
+    /// Ticks the endpoint set, returning `true` if the picker needs rebuilding.
     fn tick(&mut self) -> bool {
         let context = &self.shared.context;
         let open = |address: &Arc<str>, tls_identity: Option<&Arc<str>>| {
@@ -489,7 +497,7 @@ impl Worker {
             .tick(Instant::now(), open, &mut rand::rng())
     }
 
-    /// Builds a new picker, and wakes the calls that wait for an endpoint. Returns the former one.
+    /// Publishes a new picker, wakes waiting requests and returns the previous picker.
     fn swap_picker(&mut self) -> Arc<Picker<Arc<Endpoint>>> {
         let picker = self.endpoint_set.picker(Instant::now(), &mut rand::rng());
         let replaced = self.shared.picker.swap(Arc::new(picker));

@@ -1,16 +1,19 @@
-//! The signals that ask a process to stop.
+//! Shutdown signal handling.
 
 use std::io;
 
-/// Resolves when the process is asked to stop: by SIGTERM, on systems that have it, or by Ctrl-C.
+/// Returns a future that resolves on Ctrl-C or, on Unix, SIGTERM.
 ///
-/// Signals are caught from this call on, not only from the first poll of the future.
+/// On Unix, the handlers are installed immediately, so signals that arrive before the first poll
+/// aren't missed.
 ///
 /// # Errors
-/// When the process cannot listen for signals.
+///
+/// Fails if the signal handlers can't be installed.
 ///
 /// # Panics
-/// Outside of a tokio runtime.
+///
+/// Panics if called outside a Tokio runtime.
 pub fn shutdown_signal() -> io::Result<impl Future<Output = ()> + Send + 'static> {
     #[cfg(unix)]
     {
@@ -26,7 +29,7 @@ pub fn shutdown_signal() -> io::Result<impl Future<Output = ()> + Send + 'static
     }
     #[cfg(not(unix))]
     Ok(async {
-        // Without a handler the system ends the process.
+        // If the handler can't be installed, Ctrl-C still terminates the process by default.
         if tokio::signal::ctrl_c().await.is_err() {
             std::future::pending::<()>().await;
         }

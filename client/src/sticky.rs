@@ -1,14 +1,13 @@
-//! Session affinity: all calls of a user, session or cart go to the same group while weights
-//! change.
+//! Session affinity, which keeps a user, session or cart on one release while traffic is split.
 //!
-//! Put a [`StickyKey`] into the extensions of a request. The hash of the key gives its [`Bucket`],
-//! one of 10,000. Each group has as many buckets as its weight in basis points. So:
+//! Add a [`StickyKey`] to a request's extensions. The key hashes to a [`Bucket`] from 0 to 9999,
+//! and each group owns one bucket per basis point of weight. As a result:
 //!
-//! - The share of each group is exact over many keys.
-//! - A key stays with its group while the weights do not change.
-//! - When the weight of a new release rises, users move to it, and no user moves back.
-//! - A key has the same bucket in all services, whether they are called directly or through others.
-//! - The same keys get each new release first. To change them, add a text such as the month.
+//! - Across many keys, each group's share matches its weight.
+//! - A key stays in its group as long as the weights don't change.
+//! - Raising a new release's weight moves users to it, and never moves anyone back.
+//! - A key has the same bucket in every service, whether it's called directly or indirectly.
+//! - The same keys always see a new release first. To rotate them, add a salt such as the month.
 //!
 //! ```no_run
 //! # use trimtab_proto::demo::v1::{GetItemRequest, catalog_client::CatalogClient};
@@ -23,12 +22,12 @@
 //! # }
 //! ```
 //!
-//! The called service finds the bucket in the header [`BUCKET_HEADER`]. It passes the bucket on
-//! to other services with [`propagation`](crate::propagation), or as an extension of its requests:
-//! see [`Bucket::from_headers`]. The newest release of each service has the lowest buckets. So a
-//! user gets the new release everywhere or nowhere, if these releases have the same weight.
+//! The bucket is sent in the [`BUCKET_HEADER`] header. A server can forward it automatically with
+//! [`propagation`](crate::propagation), or read it with [`Bucket::from_headers`] and add it to its
+//! own requests as an extension. Each service's newest release owns the lowest buckets, so if
+//! several canaries have the same weight, a user sees either all of them or none.
 //!
-//! Remove the header from requests of untrusted clients: it selects the release.
+//! Strip this header from untrusted requests, since it lets the sender choose a release.
 
 #[doc(inline)]
 pub use trimtab_client_core::sticky::{BUCKET_HEADER, BUCKETS, Bucket, StickyKey};

@@ -1,4 +1,4 @@
-//! All that the crate needs of TLS. Only this module differs between builds with and without it.
+//! TLS support, behind an interface that is the same whether or not a TLS feature is enabled.
 
 #[cfg(not(feature = "_tls"))]
 mod disabled;

@@ -10,14 +10,15 @@ use crate::stubs::routing;
 use trimtab_client::Error;
 use trimtab_client::registry::{ConnectionId, Replicas, Retry};
 
-/// A replica sends the state at least once a second. After this time without a message, another
-/// replica is used.
+/// How long to wait for a message before failing over. Replicas send progress at least once a
+/// second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The pause before a broken stream is opened again.
+/// Delay before reopening a broken stream.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Reports how many callers have acknowledged a revision. Fails over to other replicas.
+/// A stream that reports how many callers have acknowledged a revision, with automatic failover
+/// between replicas.
 #[derive(Debug)]
 pub struct Acks {
     cluster: Replicas,
@@ -43,12 +44,14 @@ impl Acks {
         }
     }
 
-    /// Returns the next progress: at once, after each change, and at least once a second. Returns
-    /// `None` after all callers have acknowledged the revision.
+    /// Returns the next progress update, or `None` once all callers have acknowledged the revision.
+    ///
+    /// The first update arrives immediately. Later ones follow each change, and arrive at least
+    /// once a second.
     ///
     /// # Errors
-    /// The errors of [`AdminClient`](crate::AdminClient). [`Error::DeadlineExceeded`]: no replica answered
-    /// before the deadline. It may be called again after an error.
+    /// Returns [`Error::DeadlineExceeded`] if no replica responds in time, or one of the [common
+    /// errors](crate::AdminClient#errors). The stream remains usable after an error.
     pub async fn next(&mut self) -> Result<Option<wire::AcksResponse>, Error> {
         if self.complete {
             return Ok(None);
@@ -62,7 +65,7 @@ impl Acks {
             }
             if started.elapsed() >= self.timeout {
                 return Err(Error::DeadlineExceeded {
-                    waiting_for: format!("the acks of revision {}", self.request.revision),
+                    waiting_for: format!("acknowledgment of revision {}", self.request.revision),
                     after: self.timeout,
                 });
             }
@@ -83,7 +86,7 @@ impl Acks {
                 return Ok(Some(response));
             }
             Ok(Err(status)) => {
-                // These errors are about the request, so another replica would return them too.
+                // Failing over won't help if the request itself is the problem.
                 let error = Error::from_status("Acks", status);
                 if matches!(
                     error,

@@ -1,4 +1,4 @@
-//! The client of the admin API, with a method for each request.
+//! The admin client, its timeouts, and its routing and status methods.
 
 use std::time::Duration;
 
@@ -18,56 +18,55 @@ use crate::watch::ServiceWatch;
 use trimtab_client::Error;
 use trimtab_client::registry::{DEFAULT_TIMEOUT, ReplicaChannel, Replicas, Retry};
 
-/// The maximum page size of the registry.
+/// The largest page size that the registry accepts.
 const PAGE_SIZE: u32 = 1_000;
 
-/// The maximum number of pages to read. A registry holds at most 100,000 services. The same number
-/// again is for services that are added during the reading.
+/// Maximum pages per listing. This covers twice the registry's limit of 100,000 services, to allow
+/// for services added during pagination.
 const PAGES_MAX: usize = 200;
 
-/// Sends admin requests to a registry. Cheap to clone.
+/// A client for the registry's admin API. Cheap to clone.
 ///
-/// Each method sends its request to one replica. If that fails, it tries the next replicas, until
-/// the deadline. A change is sent again with the same request id, so it is made once. A read
-/// returns the answer of a replica without a leader only if it finds no other. The result then has
-/// `possibly_stale` set.
+/// Each request goes to one replica and fails over to the others until it times out. Retries reuse
+/// the request ID, so a change is applied at most once. Reads prefer replicas that have a leader.
+/// If none is found, the response has `possibly_stale` set.
 ///
 /// # Errors
-/// After these errors, nothing changed:
+/// These errors guarantee that nothing changed:
 ///
-/// - [`Error::Invalid`]: the message names the field, its value and the rule.
-/// - [`Error::NotFound`]: the service, group or instance does not exist.
-/// - [`Error::Rejected`]: a safety check refused the change. The message has the numbers.
-/// - [`Error::NotReady`]: a safety check refused the change, because too few instances are ready or
-///   a group is still in use.
-/// - [`Error::Conflict`]: another request changed the route or the instance first.
-/// - [`Error::PermissionDenied`]: the role of this client does not allow the request.
-/// - [`Error::Unauthenticated`]: a certificate was refused, or only one side uses TLS.
+/// - [`Error::Invalid`]: a field is invalid. The message gives its name, value and constraint.
+/// - [`Error::NotFound`]: the service, group or instance doesn't exist.
+/// - [`Error::Rejected`]: a guard rejected the change. The message includes the relevant numbers.
+/// - [`Error::NotReady`]: a guard rejected the change because too few instances are ready or a
+///   group is still in use.
+/// - [`Error::Conflict`]: another request changed the route or instance first.
+/// - [`Error::PermissionDenied`]: the client's role doesn't permit the request.
+/// - [`Error::Unauthenticated`]: a certificate was rejected, or only one side uses TLS.
 /// - [`Error::Unavailable`]: no replica processed the request in time.
 ///
-/// [`Error::DeadlineExceeded`] means that no time was left to send a request: see
-/// [`with_total_timeout`](Self::with_total_deadline).
+/// [`Error::DeadlineExceeded`] means that the [total timeout](Self::with_total_timeout) expired
+/// before the request could be sent.
 ///
-/// After [`Error::UnknownOutcome`], the change may have been made. Send it again with the same
-/// [`request_id`](ChangeOptions::request_id).
+/// After [`Error::UnknownOutcome`], the change may or may not have been applied. Retry it with the
+/// same [`request_id`](ChangeOptions::request_id).
 #[derive(Debug, Clone)]
 pub struct AdminClient {
     pub(crate) cluster: Replicas,
-    /// The deadline of each request; `None`: the default of its kind.
+    /// Per-request timeout. If unset, each request type uses its own default.
     timeout: Option<Duration>,
-    /// The default deadline of changes.
+    /// Default timeout for changes.
     pub(crate) change_timeout: Duration,
-    /// Called when no replica has answered a change for a second.
+    /// Called when a change has gone a second without a response.
     pub(crate) on_retry: fn(&Error),
-    /// The time at which all requests together must have ended.
+    /// Deadline shared by all requests.
     deadline: Option<Instant>,
-    /// Actor and reason for changes of the cluster.
+    /// Actor and reason recorded for membership changes and revocations.
     pub(crate) author: (String, String),
 }
 
 impl AdminClient {
-    /// Creates a client. The deadline of a request is [`DEFAULT_TIMEOUT`], 5 seconds. A change
-    /// of the replicas has 16 seconds.
+    /// Creates a client with the default timeouts: 16 seconds for membership changes, and
+    /// [`DEFAULT_TIMEOUT`] (5 seconds) for other requests.
     pub fn new(cluster: Replicas) -> Self {
         Self {
             cluster,
@@ -79,31 +78,34 @@ impl AdminClient {
         }
     }
 
-    /// Sets the actor (at most 128 bytes) and the reason (at most 512 bytes) for changes of the
-    /// replicas and for revocations. Other changes take them from their [`ChangeOptions`].
+    /// Sets the actor and reason recorded for membership changes and revocations.
+    ///
+    /// The actor is limited to 128 bytes and the reason to 512. Other changes take both from their
+    /// [`ChangeOptions`].
     #[must_use]
     pub fn with_author(mut self, actor: &str, reason: &str) -> Self {
         self.author = (actor.to_owned(), reason.to_owned());
         self
     }
 
-    /// Sets the deadline of changes, if no deadline is set for all requests. Default: 5 seconds. It
-    /// does not apply to changes of the replicas.
+    /// Sets the timeout for changes other than membership changes. Defaults to 5 seconds.
+    ///
+    /// Ignored if a per-request or total timeout is set.
     #[must_use]
     pub fn with_change_timeout(mut self, timeout: Duration) -> Self {
         self.change_timeout = timeout;
         self
     }
 
-    /// Calls `notify` when no replica has answered a change for a second. The change is sent again
-    /// until its deadline.
+    /// Sets a callback that runs when a change has gone a second without a response. The client
+    /// keeps retrying until the change times out.
     #[must_use]
     pub fn on_retry(mut self, notify: fn(&Error)) -> Self {
         self.on_retry = notify;
         self
     }
 
-    /// Sets the deadline of each request, with all its attempts. It replaces a total deadline.
+    /// Sets the per-request timeout, including retries, and clears any total timeout.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
@@ -111,9 +113,10 @@ impl AdminClient {
         self
     }
 
-    /// Sets a deadline for all requests together, from now on. A request that begins after it fails
-    /// with [`Error::DeadlineExceeded`]. It does not end [`acks`](Self::acks), a [`watch`](Self::watch), or
-    /// the download of a snapshot that has begun.
+    /// Sets a timeout that starts now and is shared by all requests.
+    ///
+    /// Requests made after it expires fail with [`Error::DeadlineExceeded`]. It doesn't interrupt
+    /// [`acks`](Self::acks), a [`watch`](Self::watch) or a snapshot download in progress.
     #[must_use]
     pub fn with_total_timeout(mut self, total: Duration) -> Self {
         self.timeout = Some(total);
@@ -123,12 +126,15 @@ impl AdminClient {
 
     // === changes ===
 
-    /// Changes the routes of 1 to 64 different services at one revision: all of them or none.
+    /// Atomically changes the routes of 1 to 64 distinct services.
     ///
     /// # Errors
-    /// [`Error::Conflict`]: a route has changed. [`Error::NotReady`]: a group that gains weight has
-    /// too few ready instances. [`Error::Rejected`]: such a group was rolled back, or clearly fails
-    /// more calls. [`AdminClient`] lists the other errors.
+    /// In addition to the [common errors](AdminClient#errors):
+    ///
+    /// - [`Error::Conflict`] if a route was changed concurrently.
+    /// - [`Error::NotReady`] if a group that gains weight has too few ready instances.
+    /// - [`Error::Rejected`] if such a group was rolled back or has a significantly higher error
+    ///   rate.
     pub async fn shift(
         &self,
         shifts: &[ServiceShift],
@@ -145,17 +151,17 @@ impl AdminClient {
         .await
     }
 
-    /// Takes all weight from groups, or restores earlier routes: for all targets or none.
+    /// Atomically rolls back groups or restores earlier routes for 1 to 64 distinct services.
     ///
-    /// If another request changes a route at the same time, the rollback is sent again until the
-    /// deadline. With an expected revision or [`Undo::LastChange`], it is not sent again, because
-    /// it would then undo another change.
-    ///
-    /// There must be 1 to 64 targets, each of another service.
+    /// A rollback that conflicts with a concurrent route change is retried until it times out. It
+    /// isn't retried if a target has an expected revision or uses [`Undo::LastChange`], because the
+    /// retry would undo a different change.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: there is nothing to restore, or it is not clear which group is meant.
-    /// [`Error::Conflict`]: a route has changed. [`AdminClient`] lists the other errors.
+    /// In addition to the [common errors](AdminClient#errors):
+    ///
+    /// - [`Error::Rejected`] if there is nothing to restore or the group is ambiguous.
+    /// - [`Error::Conflict`] if a route was changed concurrently.
     pub async fn rollback(
         &self,
         targets: &[RollbackTarget],
@@ -182,12 +188,13 @@ impl AdminClient {
         .await
     }
 
-    /// Tears a group down: asks its instances to shut down.
+    /// Tears down a group by asking its instances to shut down.
     ///
     /// # Errors
-    /// [`Error::NotReady`]: the group is still in use, and waiting can help. [`Error::Rejected`]:
-    /// another check refuses it, for example because the group has weight. [`AdminClient`] lists
-    /// the other errors.
+    /// In addition to the [common errors](AdminClient#errors):
+    ///
+    /// - [`Error::NotReady`] if the group is still in use. Retrying later may succeed.
+    /// - [`Error::Rejected`] if another guard fails, for example because the group has weight.
     pub async fn teardown(
         &self,
         teardown: &Teardown,
@@ -207,8 +214,8 @@ impl AdminClient {
     /// Drains or undrains an instance, or sets its capacity.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the capacity is above 10,000. Without `force`, a safety check refuses to
-    /// drain the last ready instance of the service. [`AdminClient`] lists the other errors.
+    /// Returns [`Error::Invalid`] if the capacity exceeds 10,000. Draining a service's last ready
+    /// instance fails unless `force` is set. See also the [common errors](AdminClient#errors).
     pub async fn adjust_instance(
         &self,
         adjustment: &InstanceAdjustment,
@@ -225,12 +232,13 @@ impl AdminClient {
         .await
     }
 
-    /// Deletes services that have no instances, with their routes and histories: all or none, at
-    /// most 64. Returns the services that were deleted.
+    /// Atomically deletes up to 64 empty services, along with their routes and history.
+    ///
+    /// Returns the names of the deleted services. Unknown services are ignored.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: one of the services has instances. A service that is not registered is
-    /// no error. [`AdminClient`] lists the other errors.
+    /// Returns [`Error::Rejected`] if any of the services has instances. See also the [common
+    /// errors](AdminClient#errors).
     pub async fn forget(
         &self,
         services: &[String],
@@ -248,13 +256,14 @@ impl AdminClient {
         Ok(response.forgotten)
     }
 
-    /// Returns a stream that reports how many callers of these 1 to 64 services have acknowledged a
-    /// revision. Nothing is sent before [`Acks::next`].
+    /// Returns a stream that reports how many callers have acknowledged `revision`.
+    ///
+    /// Accepts 1 to 64 services. The stream connects on the first call to [`Acks::next`].
     pub fn acks(&self, services: &[String], revision: u64) -> Acks {
         Acks::new(
             self.cluster.clone(),
-            // An attempt at a replica that hangs takes half of the deadline, so the deadline must
-            // be short.
+            // Keep the timeout short, because an unresponsive replica uses up half of it before the
+            // stream fails over.
             self.timeout().min(DEFAULT_TIMEOUT),
             services.to_vec(),
             revision,
@@ -263,10 +272,11 @@ impl AdminClient {
 
     // === reads ===
 
-    /// The state of a service.
+    /// Returns a service's status.
     ///
     /// # Errors
-    /// [`Error::NotFound`]: the service is not registered. [`AdminClient`] lists the other errors.
+    /// Returns [`Error::NotFound`] if the service isn't registered. See also the [common
+    /// errors](AdminClient#errors).
     pub async fn describe(&self, service: &str) -> Result<wire::DescribeResponse, Error> {
         self.read_fresh("Describe", |channel| {
             let request = wire::DescribeRequest {
@@ -277,11 +287,12 @@ impl AdminClient {
         .await
     }
 
-    /// The state of all services, without their instances. It reads up to 200 pages of 1,000
-    /// services, each with a request of its own.
+    /// Returns the status of every service, omitting instances.
+    ///
+    /// Fetches up to 200 pages of 1,000 services, one request per page.
     ///
     /// # Errors
-    /// [`AdminClient`] lists the errors. If one page fails, nothing is returned.
+    /// Returns one of the [common errors](AdminClient#errors) if any page fails.
     pub async fn describe_all(&self) -> Result<wire::DescribeAllResponse, Error> {
         let mut merged = wire::DescribeAllResponse::default();
         for _ in 0..PAGES_MAX {
@@ -311,11 +322,13 @@ impl AdminClient {
         Ok(merged)
     }
 
-    /// The last `limit` changes of a service, newest first. With `None` or 0, these are all changes
-    /// that the registry keeps: 100 of the route, and 100 others.
+    /// Returns a service's last `limit` changes, newest first.
+    ///
+    /// A limit of `None` or 0 returns everything the registry retains: 100 route changes and 100
+    /// other changes.
     ///
     /// # Errors
-    /// [`AdminClient`] lists the errors.
+    /// See the [common errors](AdminClient#errors).
     pub async fn history(
         &self,
         service: &str,
@@ -331,10 +344,11 @@ impl AdminClient {
         .await
     }
 
-    /// The route of a service and its revision.
+    /// Returns a service's route and route revision.
     ///
     /// # Errors
-    /// [`Error::NotFound`]: the service is not registered. [`AdminClient`] lists the other errors.
+    /// Returns [`Error::NotFound`] if the service isn't registered. See also the [common
+    /// errors](AdminClient#errors).
     pub async fn route(&self, service: &str) -> Result<wire::GetRouteResponse, Error> {
         self.read_fresh("GetRoute", |channel| {
             let request = wire::GetRouteRequest {
@@ -345,11 +359,12 @@ impl AdminClient {
         .await
     }
 
-    /// All services, sorted by name. It reads up to 200 pages of 1,000 services, each with a
-    /// request of its own.
+    /// Lists all services, sorted by name.
+    ///
+    /// Fetches up to 200 pages of 1,000 services, one request per page.
     ///
     /// # Errors
-    /// [`AdminClient`] lists the errors. If one page fails, nothing is returned.
+    /// Returns one of the [common errors](AdminClient#errors) if any page fails.
     pub async fn list_services(&self) -> Result<wire::ListServicesResponse, Error> {
         let mut list = wire::ListServicesResponse::default();
         for _ in 0..PAGES_MAX {
@@ -377,12 +392,15 @@ impl AdminClient {
         .await
     }
 
-    /// The view of a service that callers receive. With `linearizable`, the view contains every
-    /// change that was acknowledged before. A registry without a quorum then does not answer.
+    /// Returns a service's view as callers see it.
+    ///
+    /// A `linearizable` read reflects every previously acknowledged change, but requires a quorum.
     ///
     /// # Errors
-    /// [`Error::NotFound`]: the service is not registered. [`Error::Malformed`]: the response has
-    /// no valid view. [`AdminClient`] lists the other errors.
+    /// In addition to the [common errors](AdminClient#errors):
+    ///
+    /// - [`Error::NotFound`] if the service isn't registered.
+    /// - [`Error::Malformed`] if the response doesn't contain a valid view.
     pub async fn resolve(&self, service: &str, linearizable: bool) -> Result<ServiceView, Error> {
         let response = self
             .read_fresh("Resolve", |channel| {
@@ -407,8 +425,10 @@ impl AdminClient {
         })
     }
 
-    /// Watches the view of a service that callers receive. `name` is the name of this process for
-    /// operators, at most 128 bytes. Nothing is sent before [`ServiceWatch::next`].
+    /// Watches a service's view as callers see it.
+    ///
+    /// `name` identifies this process to operators and is limited to 128 bytes. The watch connects
+    /// on the first call to [`ServiceWatch::next`].
     pub fn watch(&self, service: &str, name: &str) -> ServiceWatch {
         ServiceWatch::new(
             self.cluster.clone(),
@@ -418,10 +438,11 @@ impl AdminClient {
         )
     }
 
-    /// The state of the registry. Each replica reports its own state.
+    /// Returns the cluster's status, as reported by each replica.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: no replica answered. [`AdminClient`] lists the other errors.
+    /// Returns [`Error::Unavailable`] if no replica responds. See also the [common
+    /// errors](AdminClient#errors).
     pub async fn cluster_status(&self) -> Result<wire::StatusResponse, Error> {
         self.read_fresh("Status", |channel| async move {
             cluster(channel).status(wire::StatusRequest {}).await
@@ -429,10 +450,11 @@ impl AdminClient {
         .await
     }
 
-    /// The id of the cluster, which is drawn when a registry is created or restored.
+    /// Returns the cluster ID, which is randomly generated when a registry is created or restored.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: no replica answered. [`AdminClient`] lists the other errors.
+    /// Returns [`Error::Unavailable`] if no replica responds. See also the [common
+    /// errors](AdminClient#errors).
     pub async fn cluster_id(&self) -> Result<u64, Error> {
         let replica = self.read("GetReplicaId", |channel| async move {
             cluster(channel)
@@ -442,13 +464,14 @@ impl AdminClient {
         Ok(replica.await?.cluster_id)
     }
 
-    /// Downloads the whole state as a snapshot file. It comes from the first replica whose state a
-    /// quorum confirms. With `allow_stale`, it comes from the first replica that answers. The file
-    /// records whether a quorum confirmed it.
+    /// Downloads a snapshot of the registry's entire state.
+    ///
+    /// Uses the first replica that can confirm with a quorum that it's up to date, or with
+    /// `allow_stale`, the first that responds. The file records whether a quorum confirmed it.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: no replica answered, or there is no quorum and `allow_stale` is not
-    /// set. [`AdminClient`] lists the other errors.
+    /// Returns [`Error::Unavailable`] if no replica responds, or if there is no quorum and
+    /// `allow_stale` is false. See also the [common errors](AdminClient#errors).
     pub async fn save_snapshot(&self, allow_stale: bool) -> Result<SnapshotDownload, Error> {
         let request = wire::SaveSnapshotRequest { allow_stale };
         let parts = self
@@ -476,10 +499,10 @@ impl AdminClient {
             .await
     }
 
-    /// The time limit of a request: `default`, unless a deadline was set.
+    /// Returns the time available for a request, using `default` if no timeout is configured.
     ///
     /// # Errors
-    /// [`Error::DeadlineExceeded`]: no time is left.
+    /// Returns [`Error::DeadlineExceeded`] if no time remains.
     pub(crate) fn remaining_timeout(
         &self,
         request: &'static str,
@@ -499,7 +522,7 @@ impl AdminClient {
         Ok(remaining)
     }
 
-    /// How long a stream tries to find a replica each time it is opened.
+    /// Returns the timeout for opening or reopening a stream.
     fn timeout(&self) -> Duration {
         self.timeout.unwrap_or(DEFAULT_TIMEOUT)
     }

@@ -1,4 +1,4 @@
-//! The flags of a plan, for programs that use clap. Needs the feature `args`.
+//! Rollout plan flags for clap-based tools. Requires the `args` feature.
 
 use std::time::Duration;
 
@@ -8,38 +8,40 @@ use trimtab_proto::v1 as wire;
 use crate::percent::Percent;
 use crate::rollout::Plan;
 
-/// The plan flags of `trimtab rollout start`. None of them runs a command.
+/// The plan flags of `trimtab rollout start`, excluding those that execute a command.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Plan")]
 pub struct PlanArgs {
-    /// The shares of the canary, rising. A last 100% may be left out [default:
-    /// 1%,5%,25%,50%,90%]
+    /// Canary's share of traffic at each step, in ascending order. The final 100% is optional
+    /// [default: 1%,5%,25%,50%,90%]
     #[arg(long, value_name = "SHARE,...", value_delimiter = ',')]
     steps: Vec<Percent>,
 
-    /// Minimum time of each step before the bake. Later steps take twice as long [default: 1m]
+    /// Minimum duration of each step before the bake. Steps after the bake take twice as long
+    /// [default: 1m]
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     step_time: Option<Duration>,
 
-    /// Minimum time of the bake [default: 10m]
+    /// Minimum duration of the bake, the rollout's longest step [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     bake: Option<Duration>,
 
-    /// Pause when these steps have passed, until `trimtab rollout resume`
+    /// Pause after these steps pass and wait for `trimtab rollout resume`
     #[arg(long, value_name = "SHARE,...", value_delimiter = ',')]
     pause_at: Vec<Percent>,
 
-    /// What happens if a step does not pass in time. A rollout never goes back to a control that
-    /// is worse than its canary [default: hold]
+    /// What to do if a step doesn't pass in time. Never rolls back to a control that is worse than
+    /// the canary [default: hold]
     #[arg(long, value_enum, value_name = "ACTION")]
     if_held: Option<IfHeld>,
 
-    /// Never roll back or step back automatically: hold the rollout, and show the verdict
+    /// Hold the rollout and report the verdict instead of rolling back or stepping back
+    /// automatically
     #[arg(long)]
     report_only: bool,
 
-    /// Tear down the old groups this long after the release is shipped, once they are idle and the
-    /// service has no alarm [default: they stay]
+    /// Tear down the old groups this long after the rollout completes, once they are idle and the
+    /// service has no alarms [default: never]
     #[arg(long, value_name = "DURATION", value_parser = positive_duration, overrides_with = "teardown_after")]
     teardown_after: Option<Duration>,
 
@@ -47,12 +49,12 @@ pub struct PlanArgs {
     signals: SignalArgs,
 }
 
-/// The flags that say how a release is judged. `trimtab bake` has them too.
+/// Canary analysis flags, shared with `trimtab bake`.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Signals")]
 pub struct SignalArgs {
-    /// Change the threshold of a signal: its ratio to the control, such as latency=1.5x, or its
-    /// margin, such as latency=+20ms or error-rate=+1%. `--dry-run` lists the signals
+    /// Override a signal's threshold with a ratio to the control (latency=1.5x) or a margin
+    /// (latency=+20ms, error-rate=+1%). Use `--dry-run` to list the signals
     #[arg(
         long = "threshold",
         value_name = "SIGNAL=VALUE,...",
@@ -60,27 +62,26 @@ pub struct SignalArgs {
     )]
     thresholds: Vec<wire::SignalThreshold>,
 
-    /// What happens if callers report too few calls. With `continue`, steps pass by time [default:
-    /// hold]
+    /// What to do if callers report too little traffic to analyze. With `continue`, each step
+    /// passes once its duration has elapsed [default: hold]
     #[arg(long, value_enum, value_name = "ACTION")]
     if_no_data: Option<IfNoData>,
 
-    /// Signals that do not count, such as latency, or single methods or traits of them, such as
-    /// 'success-rate:GET /items' or 'responses:field price'
+    /// Ignore a signal (latency), or one of its methods or response features ('success-rate:GET
+    /// /items', 'responses:field price')
     #[arg(long, value_name = "SIGNAL[:METHOD],...", value_delimiter = ',')]
     ignore: Vec<wire::IgnoreRule>,
 
-    /// A counter in the instances' metrics, and its bad change, such as
-    /// 'must-not-fall=orders_total{result="paid"}' or must-not-rise=retries_total. Can be given
-    /// several times
+    /// Check a counter from the instances' metrics, such as
+    /// 'must-not-fall=orders_total{result="paid"}' or must-not-rise=retries_total. Can be repeated
     #[arg(long = "counter", value_name = "RULE=SELECTOR")]
     counters: Vec<wire::CounterRule>,
 
-    /// A PromQL query from the file of `serve --queries`. Can be given several times
+    /// Evaluate a PromQL query defined in the `serve --queries` file. Can be repeated
     #[arg(long = "query", value_name = "NAME")]
     queries: Vec<String>,
 
-    /// The service also gets calls that ignore the weights. They raise no alarm, and refuse no
+    /// Allow traffic that bypasses the weights, so that it doesn't raise an alarm or block a
     /// teardown
     #[arg(long)]
     allow_bypass: bool,
@@ -99,7 +100,7 @@ enum IfNoData {
 }
 
 impl PlanArgs {
-    /// The plan, without the check of a deploy job.
+    /// Builds a plan from the flags, leaving the deploy job's check options unset.
     pub fn plan(&self) -> Plan {
         let basis_points = |share: &Percent| share.basis_points();
         Plan {
@@ -120,7 +121,7 @@ impl PlanArgs {
 }
 
 impl SignalArgs {
-    /// A plan with these signals, and otherwise with the defaults.
+    /// Builds a plan with these signal settings and defaults for everything else.
     pub fn plan(&self) -> Plan {
         Plan {
             thresholds: self.thresholds.clone(),
@@ -142,25 +143,25 @@ impl SignalArgs {
 #[derive(Debug, thiserror::Error)]
 pub enum ParseDurationError {
     /// The input isn't a duration with a unit.
-    #[error("{0}; write for example 500ms, 30s or 2m")]
+    #[error("{0}; expected a duration such as 500ms, 30s or 2m")]
     Invalid(#[source] humantime::DurationError),
     /// The duration is zero but must be positive.
-    #[error("it must be more than 0")]
+    #[error("must be greater than 0")]
     Zero,
 }
 
-/// Reads a duration such as "500ms", "30s" or "2m".
+/// Parses a duration such as `500ms`, `30s` or `2m`.
 ///
 /// # Errors
-/// The text is not a duration with a unit.
+/// Fails if `text` isn't a duration with a unit.
 pub fn duration(text: &str) -> Result<Duration, ParseDurationError> {
     humantime::parse_duration(text).map_err(ParseDurationError::Invalid)
 }
 
-/// Like [`duration`], but the duration must be more than 0.
+/// Like [`duration`], but rejects zero.
 ///
 /// # Errors
-/// The text is not a duration with a unit, or it is 0.
+/// Fails if `text` isn't a positive duration with a unit.
 pub fn positive_duration(text: &str) -> Result<Duration, ParseDurationError> {
     match duration(text)? {
         Duration::ZERO => Err(ParseDurationError::Zero),

@@ -1,4 +1,4 @@
-//! Sends changes again until a replica has answered or the deadline is exceeded.
+//! Retry logic for changes.
 
 use std::time::Duration;
 
@@ -13,12 +13,11 @@ use trimtab_client::Error;
 use trimtab_client::registry::{ReplicaChannel, Retry};
 
 impl AdminClient {
-    /// Sends a change until a replica answers.
+    /// Sends a change, retrying until a replica responds or the timeout expires.
     ///
-    /// Each attempt has the same request id, so the change is made once. Each attempt also has the
-    /// revision at which the first one started, because a hanging replica may process an old
-    /// attempt later. By that revision, the registry refuses the attempt if another request was
-    /// answered since.
+    /// All attempts share a request ID, so the change is applied at most once. They also carry the
+    /// revision at which the first attempt started. If a stalled replica delivers an old attempt
+    /// late, the registry uses that revision to detect that another request has superseded it.
     pub(crate) async fn change<T, F, Fut>(
         &self,
         request: &'static str,
@@ -34,7 +33,7 @@ impl AdminClient {
             .await
     }
 
-    /// Like [`AdminClient::change`], with `timeout` for all attempts together.
+    /// Like [`AdminClient::change`], with an explicit `timeout` covering all attempts.
     async fn change_with_timeout<T, F, Fut>(
         &self,
         request: &'static str,
@@ -65,8 +64,8 @@ impl AdminClient {
             .await
     }
 
-    /// Like [`AdminClient::change`]. If `retry_on_conflict`, it also starts the change again after a
-    /// conflict, until the deadline.
+    /// Like [`AdminClient::change`], but if `retry_on_conflict` is set, also retries conflicts
+    /// until the timeout expires.
     pub(crate) async fn change_with_conflict_retry<T, F, Fut>(
         &self,
         request: &'static str,
@@ -91,14 +90,15 @@ impl AdminClient {
                 Err(Error::Conflict(reason))
                     if retry_on_conflict && started.elapsed() < timeout =>
                 {
-                    tracing::debug!(request, reason, "starting the change again");
+                    tracing::debug!(request, reason, "retrying change after conflict");
                 }
                 result => return result,
             }
         }
     }
 
-    /// The current revision, for the `started_at_revision` of a request without [`ChangeOptions`].
+    /// Fetches the current revision, for use as `started_at_revision` in requests that don't take
+    /// [`ChangeOptions`].
     pub(crate) async fn start_revision(
         &self,
         request: &'static str,
@@ -115,7 +115,6 @@ impl AdminClient {
         Ok(current.await?.revision)
     }
 
-    /// The time left for a change.
     pub(crate) fn remaining_change_timeout(
         &self,
         request: &'static str,

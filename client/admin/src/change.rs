@@ -7,77 +7,80 @@ use trimtab_client::Error;
 use trimtab_client::policy::Policy;
 use trimtab_proto::v1::{GetRouteResponse, Rule};
 
-/// The sum of all weights of a route, in basis points: 100 percent.
+/// The sum of a route's weights (100%), in basis points.
 pub const TOTAL_BASIS_POINTS: u32 = 10_000;
 
-/// Options of every change.
+/// Options common to all changes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ChangeOptions {
-    /// The actor for the history, at most 128 bytes.
+    /// Who made the change, as recorded in the history. At most 128 bytes.
     pub actor: String,
-    /// The reason for the history, at most 512 bytes.
+    /// Why the change was made, as recorded in the history. At most 512 bytes.
     pub reason: String,
-    /// Only check the change and return its result.
+    /// Validate the change and return its result without applying it.
     pub dry_run: bool,
-    /// Overrule the safety checks that can be overruled.
+    /// Override guards, where they allow it.
     pub force: bool,
-    /// Let a shift or a rollout give weight to groups that were rolled back. `force` does not.
+    /// Allow a shift or rollout to send traffic to a rolled-back group. Not implied by `force`.
     pub retry: bool,
-    /// An id of at most 64 bytes. A change that is sent again with the same id is made once. The
-    /// change is refused if another change had the same id. Default: a random id for each call.
+    /// An idempotency key of at most 64 bytes, randomly generated for each call by default.
+    ///
+    /// A change retried with the same ID is applied only once. Reusing an ID for a different change
+    /// is an error.
     pub request_id: Option<String>,
 }
 
-/// The new weights of a shift.
+/// How a shift changes the weights.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ShiftTarget {
-    /// The weight of each group in basis points. The sum is 10,000.
+    /// Sets each group's weight in basis points. The weights must sum to 10,000.
     Weights(BTreeMap<String, u32>),
-    /// All calls go to one group.
+    /// Sends all traffic to one group.
     SwitchTo(String),
-    /// One group gets at least a share. The others divide the rest in their current proportions.
+    /// Gives one group at least `share`, and splits the rest among the other groups in their
+    /// current proportions.
     Canary {
         /// The new release.
         group: String,
-        /// The share of that group.
+        /// The canary's share of traffic.
         share: CanaryShare,
-        /// Roll back another canary, instead of failing.
+        /// If another canary exists, roll it back instead of failing.
         replace: bool,
     },
-    /// The weights do not change, only the policy or the rules.
+    /// Leaves the weights unchanged, for shifts that only update the policy or rules.
     Keep,
 }
 
-/// The share of a canary.
+/// A canary's share of traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CanaryShare {
-    /// The share is in proportion to the ready capacity of the group, and at most 10 percent. One
-    /// new machine beside 100 equal machines gets 1/101.
+    /// Proportional to the group's ready capacity, capped at 10%. For example, one new instance
+    /// alongside 100 of equal capacity gets 1/101.
     Even,
-    /// The share in basis points, which are parts per 10,000.
+    /// A fixed share in basis points (parts per 10,000).
     BasisPoints(u32),
 }
 
-/// A change of one route.
+/// A change to one service's route.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceShift {
-    /// The name of the service.
+    /// The service name.
     pub service: String,
     /// The new weights.
     pub target: ShiftTarget,
-    /// Refuse the change if the route has another revision.
+    /// Reject the change unless the route is at this revision.
     pub expected_route_revision: Option<u64>,
-    /// The minimum number of ready instances of each group that gains weight. `None`: as much ready
-    /// capacity as the groups with weight have now.
+    /// Minimum ready instances in each group that gains weight. By default, such a group needs as
+    /// much ready capacity as the currently active groups.
     pub min_ready: Option<u32>,
-    /// A new policy. `None`: the policy does not change.
+    /// The new policy, or `None` to keep the current one.
     pub policy: Option<Policy>,
-    /// All new rules, at most 16. `None`: the rules do not change.
+    /// The complete new rule list (at most 16), or `None` to keep the current rules.
     pub rules: Option<Vec<Rule>>,
 }
 
 impl ServiceShift {
-    /// Creates a shift with the default checks.
+    /// Creates a shift with the default guards.
     pub fn new(service: impl Into<String>, target: ShiftTarget) -> Self {
         Self {
             service: service.into(),
@@ -124,7 +127,7 @@ pub struct RollbackTarget {
     pub service: String,
     /// What to undo.
     pub undo: Undo,
-    /// Refuse the rollback unless the route still has this revision.
+    /// Reject the rollback unless the route is at this revision.
     pub expected_route_revision: Option<u64>,
 }
 
@@ -142,61 +145,64 @@ impl RollbackTarget {
 /// What a rollback undoes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Undo {
-    /// Like [`Group`](Undo::Group), for the group that a canary, shift or switch last raised
-    /// from 0. Refused if that group had traffic before.
+    /// Like [`Group`](Undo::Group), for the group whose weight was most recently raised from 0 by a
+    /// canary, shift or switch. Rejected if that group had served traffic before.
     LastGroup,
-    /// Restores the weights of the last route in which this group had no weight, but keeps later
-    /// changes of other groups. Its rules are removed, and the policy does not change. The group is
-    /// then rolled back, unless it is a standby group.
+    /// Restores the most recent weights that excluded this group, preserving later changes to other
+    /// groups.
+    ///
+    /// Also removes the group's rules and marks it as rolled back, unless it was a standby group.
+    /// The policy is unchanged.
     Group(String),
-    /// Undoes the last change of weights, rules or policy. If it is repeated, it undoes the change
-    /// before that.
+    /// Undoes the last change to the weights, rules or policy. Repeating it goes one change further
+    /// back each time.
     LastChange,
-    /// Restores the route of this revision.
+    /// Restores the route as of this revision.
     Since(u64),
 }
 
-/// The teardown of a group.
+/// A request to tear down a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Teardown {
     /// The service.
     pub service: String,
     /// The group to remove.
     pub group: String,
-    /// Remove the releases that `group` replaced, instead of `group`, which must have all traffic.
+    /// Remove the releases that `group` replaced rather than `group` itself. Requires `group` to be
+    /// receiving 100% of traffic.
     pub predecessors: bool,
-    /// The group must have had no calls for this time. `None`: 30 seconds, or 0 with
-    /// `end_streams_after`.
+    /// How long the group must have been idle. Defaults to 30 seconds, or 0 if `end_streams_after`
+    /// is set.
     pub idle_for: Option<Duration>,
-    /// Ask the instances to shut down when no call is in flight, but at the latest after this time.
-    /// `None`: refuse the teardown while calls are in flight.
+    /// How long to wait for in-flight requests before asking the instances to shut down anyway. If
+    /// unset, the teardown is rejected while requests are in flight.
     pub end_streams_after: Option<Duration>,
-    /// Allow it although the release that has replaced the group has an alarm about its calls.
+    /// Proceed even if the release that replaced the group has a traffic alarm.
     pub ignore_alarms: bool,
-    /// Refuse the teardown unless the route still has this revision.
+    /// Reject the teardown unless the route is at this revision.
     pub expected_route_revision: Option<u64>,
 }
 
-/// A setting of an instance by an operator.
+/// An operator override for an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Adjustment {
-    /// No new calls for this time; `None`: until [`Adjustment::Undrain`].
+    /// Stops new requests for the given duration, or until [`Adjustment::Undrain`] if `None`.
     Drain(Option<Duration>),
-    /// Ends a drain.
+    /// Cancels a drain.
     Undrain,
-    /// Sets the capacity, 1 to 10,000. 0 restores the registered capacity.
+    /// Overrides the capacity (1 to 10,000). Use 0 to restore the registered capacity.
     Capacity(u32),
 }
 
-/// The adjustment of an instance.
+/// A request to adjust an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstanceAdjustment {
     /// The service.
     pub service: String,
-    /// The id of the instance.
+    /// The instance ID.
     pub instance_id: String,
     /// The new setting.
     pub adjustment: Adjustment,
-    /// Refuse the change unless the service's route still has this revision.
+    /// Reject the change unless the service's route is at this revision.
     pub expected_route_revision: Option<u64>,
 }

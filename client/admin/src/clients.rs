@@ -1,4 +1,4 @@
-//! Lists the clients that are connected to the replicas.
+//! Lists the registry's connected clients.
 
 use trimtab_client::Error;
 use trimtab_proto::v1 as wire;
@@ -7,12 +7,12 @@ use crate::AdminClient;
 use crate::stubs::cluster;
 
 impl AdminClient {
-    /// The clients of all replicas, and those that were connected without TLS within the last day.
+    /// Lists the clients connected to any replica, plus plaintext clients seen in the last day.
     ///
-    /// With `plaintext_only`, it returns only clients without TLS.
+    /// Set `plaintext_only` to omit clients that use TLS.
     ///
     /// # Errors
-    /// [`AdminClient`] lists the errors.
+    /// See the [common errors](AdminClient#errors).
     pub async fn clients(&self, plaintext_only: bool) -> Result<wire::ListClientsResponse, Error> {
         self.read("ListClients", |channel| async move {
             let request = wire::ListClientsRequest { plaintext_only };

@@ -1,4 +1,4 @@
-//! Converts the requests of the admin API to wire messages.
+//! Converts admin requests to wire messages.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use crate::change::{
     ShiftTarget, Teardown, Undo,
 };
 
-/// Converts the options of a change for all its attempts. `started` is the revision at which the
-/// change started.
+/// Builds the wire options that all attempts at a change share. `started` is the registry's
+/// revision before the first attempt.
 pub(crate) fn options_to_wire(options: &ChangeOptions, started: u64) -> wire::ChangeOptions {
     let random_id = || format!("{:032x}", rand::random::<u128>());
     wire::ChangeOptions {
@@ -75,7 +75,7 @@ pub(crate) fn rollback_to_wire(target: &RollbackTarget) -> wire::RollbackTarget 
     }
 }
 
-/// Converts a teardown. The options are not set.
+/// Builds a teardown request, leaving `options` unset.
 pub(crate) fn teardown_to_wire(teardown: &Teardown) -> Result<wire::TeardownRequest, Error> {
     let (group, replaced_by) = if teardown.predecessors {
         (String::new(), teardown.group.clone())
@@ -95,7 +95,7 @@ pub(crate) fn teardown_to_wire(teardown: &Teardown) -> Result<wire::TeardownRequ
     })
 }
 
-/// Converts an adjustment. The options are not set.
+/// Builds an adjustment request, leaving `options` unset.
 pub(crate) fn adjustment_to_wire(
     adjustment: &InstanceAdjustment,
 ) -> Result<wire::AdjustInstanceRequest, Error> {
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_with_no_weight_is_not_listed() {
+    fn zero_weights_are_omitted() {
         let target = ShiftTarget::Weights([("v1".into(), 10_000), ("v2".into(), 0)].into());
         let wire = shift_to_wire(&ServiceShift::new("catalog", target));
         let Some(wire::service_shift::Target::Weights(weights)) = wire.target else {

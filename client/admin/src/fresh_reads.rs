@@ -1,4 +1,4 @@
-//! Prefers the answer of a replica that has a leader.
+//! Retries stale reads on other replicas.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use trimtab_proto::v1 as wire;
 
 use crate::AdminClient;
 
-/// Limits of the search for a better answer. Without a quorum there is none, and a person waits for
-/// the stale answer.
+/// How long to look for a fresh response after a stale one. This is short because the search can't
+/// succeed without a quorum, and the user is waiting.
 const FRESH_READ_TIMEOUT: Duration = Duration::from_secs(2);
 const STALE_RETRIES_MAX: usize = 4;
 
-/// A response that a replica also sends while it is cut off from the others.
+/// A response that a replica can serve while partitioned from the cluster.
 pub(crate) trait MaybeStale {
     fn is_stale(&self) -> bool;
 }
@@ -43,8 +43,9 @@ maybe_stale!(
 );
 
 impl AdminClient {
-    /// Sends a request that only reads. After a stale answer it asks other replicas. It returns a
-    /// stale answer only if it finds no other.
+    /// Sends a read-only request, trying other replicas if the response is stale.
+    ///
+    /// Falls back to a stale response if no fresh one is found.
     pub(crate) async fn read_fresh<T, F, Fut>(
         &self,
         request: &'static str,
@@ -76,9 +77,9 @@ impl AdminClient {
                 .await
             {
                 Ok(next) => (response, connection) = next,
-                // Only a replica with a leader sends this error, so it beats the stale answer.
+                // `NotFound` is authoritative, because only replicas with a leader return it.
                 Err(error @ Error::NotFound(_)) => return Err(error),
-                // After any other error, the stale answer is better than none.
+                // A stale response is more useful than any other error.
                 Err(_) => break,
             }
         }

@@ -1,9 +1,9 @@
-//! An admin client of the registry for deploy scripts: starts rollouts, changes weights, rolls
-//! back, waits for callers, reads the status.
+//! A client for Trimtab's admin API, for deploy scripts and other tooling.
 //!
-//! [`AdminClient`] has a method for each request. It takes the types of [`change`] and [`rollout`],
-//! and returns the messages of the protocol, which are in [`v1`]. They serialize with serde, and
-//! `trimtab --output json` prints them in that form. Weights are in basis points, parts per 10,000.
+//! Use [`AdminClient`] to start rollouts, shift traffic, roll back, wait for callers and query
+//! status. Its methods take the request types in [`change`] and [`rollout`] and return protocol
+//! messages from [`v1`], which serialize with serde to the same format as `trimtab --output json`.
+//! Weights are in basis points (parts per 10,000).
 //!
 //! ```no_run
 //! use trimtab_admin::AdminClient;
@@ -17,9 +17,9 @@
 //! # }
 //! ```
 //!
-//! Each change has a request id. If an answer is lost, the client sends the change again with the
-//! same id until the deadline. The registry then repeats its first answer, so the change is made
-//! once.
+//! Every change carries a request ID. If a response is lost, the client retries with the same ID
+//! until it times out, and the registry replays its original response instead of applying the
+//! change twice.
 
 mod admin_client;
 mod attempts;

@@ -1,4 +1,4 @@
-//! Adds, promotes, removes and readmits replicas of the registry.
+//! Cluster administration: membership, leadership, upgrades and webhook tests.
 
 use std::time::Duration;
 
@@ -10,25 +10,23 @@ use crate::stubs::cluster;
 use trimtab_client::Error;
 use trimtab_client::registry::Retry;
 
-/// The default deadline of a change of the replicas. It is long, because such a change must be
-/// written to the disks of a quorum.
+/// Default timeout for membership changes, long enough for a quorum to write them to disk.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(16);
 
-/// The default time in which a readmitted replica must catch up. It may need a large snapshot.
+/// Default time for a readmitted replica to catch up, which may involve a large snapshot.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The interval of checks whether a replica has caught up.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl AdminClient {
-    /// Adds the replica at `address` as a learner. It must run with an empty data directory, and
-    /// with members of this cluster in `--join` or `--peers`.
+    /// Adds the replica at `address` (`host:port`) as a learner.
     ///
-    /// `address` is a `host:port`. The default deadline is 16 seconds.
+    /// The replica must be running with an empty data directory, and its `--join` or `--peers` must
+    /// list members of this cluster. The default timeout is 16 seconds.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: the replica cannot be added, and the message says what to do.
-    /// [`AdminClient`] lists the other errors.
+    /// Returns [`Error::Rejected`], with instructions, if the replica can't be added. See also the
+    /// [common errors](AdminClient#errors).
     pub async fn add_replica(&self, address: &str) -> Result<wire::AddReplicaResponse, Error> {
         let (actor, reason) = self.author.clone();
         let request = wire::AddReplicaRequest {
@@ -46,14 +44,16 @@ impl AdminClient {
             .await
     }
 
-    /// Makes a replica a voter as soon as it has caught up. With `replacing`, removes that voter in
-    /// the same step.
+    /// Promotes a learner to voter once it has caught up.
     ///
-    /// It asks again every 200 milliseconds until the deadline, by default 16 seconds.
+    /// If `replacing` is set, that voter is removed in the same step. Polls every 200 ms until the
+    /// timeout, which defaults to 16 seconds.
     ///
     /// # Errors
-    /// [`Error::NotReady`]: the replica has not caught up by then. [`Error::NotFound`]: there is no
-    /// such replica. [`AdminClient`] lists the other errors.
+    /// In addition to the [common errors](AdminClient#errors):
+    ///
+    /// - [`Error::NotReady`] if the replica doesn't catch up in time.
+    /// - [`Error::NotFound`] if the replica doesn't exist.
     pub async fn promote_replica(
         &self,
         id: u64,
@@ -91,14 +91,11 @@ impl AdminClient {
         }
     }
 
-    /// Removes a replica. With `force`, it is removed even if too few of the other replicas can be
-    /// reached for a quorum.
-    ///
-    /// The default deadline is 16 seconds.
+    /// Removes a replica from the cluster. The default timeout is 16 seconds.
     ///
     /// # Errors
-    /// A safety check refuses the change if it would lose the quorum and `force` is not set.
-    /// [`AdminClient`] lists the errors.
+    /// Unless `force` is set, fails if too few of the remaining replicas are reachable to form a
+    /// quorum. See also the [common errors](AdminClient#errors).
     pub async fn remove_replica(
         &self,
         id: u64,
@@ -125,14 +122,16 @@ impl AdminClient {
             .await
     }
 
-    /// Takes back a replica that now runs with an empty data directory: removes the member `id`,
-    /// adds the replica, and makes it a voter when it has caught up. `address` is needed only if
-    /// the replica has moved. After any error, a repeated call continues the work.
+    /// Readmits a replica that has restarted with an empty data directory.
+    ///
+    /// Removes member `id`, adds it back as a learner, and promotes it once it has caught up. Pass
+    /// `address` only if the replica has moved. After an error, call this again to resume.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: the replica does not answer, or votes with its data.
-    /// [`Error::DeadlineExceeded`]: it has not caught up in time, by default within 60 seconds.
-    /// [`AdminClient`] lists the other errors.
+    /// In addition to the [common errors](AdminClient#errors):
+    ///
+    /// - [`Error::Rejected`] if the replica is unreachable, or is a voter that still has its data.
+    /// - [`Error::DeadlineExceeded`] if it doesn't catch up in time (60 seconds by default).
     pub async fn readmit_replica(
         &self,
         id: u64,
@@ -173,19 +172,19 @@ impl AdminClient {
         }
 
         Err(Error::DeadlineExceeded {
-            waiting_for: format!("the catch-up of replica {id}"),
+            waiting_for: format!("log catch-up on replica {id}"),
             after: timeout,
         })
     }
 
-    /// Transfers the leadership to the replica `to`, or to the replica with the newest log.
+    /// Transfers leadership to replica `to`, or to the most up-to-date replica if `None`.
     ///
-    /// It returns when the new leader is elected. The default deadline is 16 seconds.
+    /// Returns once the new leader is elected. The default timeout is 16 seconds.
     ///
     /// # Errors
-    /// [`Error::UnknownOutcome`]: the response was lost. Without `to`, check the leader before you
-    /// repeat the request, because it would transfer the leadership again. [`AdminClient`] lists
-    /// the other errors.
+    /// Returns [`Error::UnknownOutcome`] if the response was lost. If `to` is `None`, check the
+    /// current leader before retrying, or leadership may move twice. See also the [common
+    /// errors](AdminClient#errors).
     pub async fn transfer_leadership(
         &self,
         to: Option<u64>,
@@ -194,7 +193,7 @@ impl AdminClient {
         let request = wire::TransferLeadershipRequest { to };
         let timeout = self.remaining_timeout("TransferLeadership", MEMBERSHIP_TIMEOUT)?;
 
-        // Without a target, a repeated request would transfer the leadership twice.
+        // Without a target, a retry could transfer leadership twice.
         let retry = match to {
             0 => Retry::OnlyIfNotSent,
             _ => Retry::Idempotent,
@@ -209,8 +208,8 @@ impl AdminClient {
     /// Raises the cluster version to the one that all replicas support. This can't be undone.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if a replica is unreachable, hasn't been upgraded, or has diverged.
-    /// [`AdminClient`] lists the other errors.
+    /// Returns [`Error::Rejected`] if a replica is unreachable, hasn't been upgraded, or has
+    /// diverged. See also the [common errors](AdminClient#errors).
     pub async fn finalize_upgrade(&self) -> Result<wire::FinalizeUpgradeResponse, Error> {
         let timeout = self.remaining_timeout("FinalizeUpgrade", MEMBERSHIP_TIMEOUT)?;
         let send = |channel| async move {
@@ -223,10 +222,10 @@ impl AdminClient {
             .await
     }
 
-    /// Lets the replica that answers send a test event to its webhook.
+    /// Asks a replica to send a test event to its webhook.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if it has no webhook, or the receiver has not taken the event.
+    /// Returns [`Error::Rejected`] if the replica has no webhook configured or delivery fails.
     pub async fn test_webhook(&self) -> Result<wire::TestWebhookResponse, Error> {
         let timeout = self.remaining_timeout("TestWebhook", MEMBERSHIP_TIMEOUT)?;
         let send = |channel| async move {

@@ -1,4 +1,4 @@
-//! Shares in percent with up to two decimals, which are exact basis points.
+//! Percentages with up to two decimal places, stored exactly as basis points.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,19 +6,19 @@ use std::str::FromStr;
 /// 100 percent in basis points.
 pub const TOTAL_BASIS_POINTS: u32 = 10_000;
 
-/// A share of a service's calls, 0 % to 100 %.
+/// A share of a service's traffic, from 0% to 100%.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Percent {
     basis_points: u32,
 }
 
 impl Percent {
-    /// Creates a share from parts per 10,000. It does not check that they are at most [`TOTAL_BASIS_POINTS`].
+    /// Creates a share from basis points, without checking it against [`TOTAL_BASIS_POINTS`].
     pub fn from_basis_points(basis_points: u32) -> Self {
         Self { basis_points }
     }
 
-    /// The share in parts per 10,000.
+    /// Returns the share in basis points (parts per 10,000).
     pub fn basis_points(self) -> u32 {
         self.basis_points
     }
@@ -28,7 +28,7 @@ impl Percent {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParsePercentError {
     /// A number below 1 without `%`, which could be meant as a fraction.
-    #[error("{text:?} can mean {percent} or {fraction}: write one of these")]
+    #[error("{text:?} is ambiguous; use {percent} or {fraction}")]
     Ambiguous {
         /// The input.
         text: String,
@@ -39,7 +39,8 @@ pub enum ParsePercentError {
     },
     /// This input isn't a number from 0 to 100 with at most two decimals.
     #[error(
-        "{0:?} is not a share: write 0 to 100 with at most two decimals, for example 12.5 or 12.5%"
+        "invalid percentage {0:?}: expected 0 to 100 with at most two decimal places, such as \
+         12.5 or 12.5%"
     )]
     Invalid(String),
 }
@@ -47,11 +48,11 @@ pub enum ParsePercentError {
 impl FromStr for Percent {
     type Err = ParsePercentError;
 
-    /// Reads 0 to 100 with at most two decimals, such as `12.5` or `12.5%`.
+    /// Parses a number from 0 to 100 with at most two decimal places, such as `12.5` or `12.5%`.
     ///
     /// # Errors
-    /// The text is not such a number. A number between 0 and 1 without `%` is refused too, because
-    /// it could be meant as a fraction.
+    /// Fails on any other input. Numbers between 0 and 1 require a `%`, because they could
+    /// otherwise be fractions.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match basis_points(text) {
             Some(basis_points @ 1..100) if !text.ends_with('%') => {
@@ -69,7 +70,7 @@ impl FromStr for Percent {
     }
 }
 
-/// Reads the digits instead of a floating-point number, so that 0.07 % is exactly 7.
+/// Parses a percentage using integer arithmetic, so that 0.07% is exactly 7 basis points.
 fn basis_points(text: &str) -> Option<u32> {
     let number = text.strip_suffix('%').unwrap_or(text).trim();
     let (whole, decimals) = number.split_once('.').unwrap_or((number, "0"));
@@ -104,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_share_reads_back_as_it_is_printed() {
+    fn every_share_round_trips() {
         for basis_points in 0..=TOTAL_BASIS_POINTS {
             let percent = Percent::from_basis_points(basis_points);
             assert_eq!(percent.to_string().parse(), Ok(percent));
@@ -112,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_read_as_people_write_them() {
+    fn parses_common_formats() {
         for (text, basis_points) in [
             ("5", 500),
             ("5%", 500),
@@ -133,14 +134,14 @@ mod tests {
 
     #[test]
     fn number_below_one_needs_a_percent_sign() {
-        let message = "\"0.05\" can mean 0.05% or 5%: write one of these";
+        let message = "\"0.05\" is ambiguous; use 0.05% or 5%";
         assert_eq!("0.05".parse::<Percent>().unwrap_err().to_string(), message);
         assert!("0.99".parse::<Percent>().is_err());
         assert!("0.00".parse::<Percent>().is_ok());
     }
 
     #[test]
-    fn invalid_share_is_refused_and_quoted() {
+    fn invalid_share_is_rejected_and_quoted() {
         for text in [
             "",
             "%",

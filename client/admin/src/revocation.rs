@@ -1,4 +1,4 @@
-//! Revokes identities, so that no replica accepts their connections.
+//! Revokes and restores client identities.
 
 use trimtab_client::Error;
 use trimtab_client::registry::Retry;
@@ -8,21 +8,23 @@ use crate::AdminClient;
 use crate::stubs::cluster;
 
 impl AdminClient {
-    /// Revokes an identity, for example `spiffe://trimtab/service/cart`. All replicas close its
-    /// connections, and refuse new ones. The instances that it registered are removed. If a service
-    /// then has no ready instance, this needs `force`.
+    /// Revokes an identity, such as `spiffe://trimtab/service/cart`.
+    ///
+    /// Every replica closes the identity's connections and rejects new ones, and any instances it
+    /// registered are removed.
     ///
     /// # Errors
-    /// The registry refuses to revoke the identity of this client or of a member, and a change that
-    /// needs `force`. [`AdminClient`] lists the errors.
+    /// Fails if the identity belongs to this client or a cluster member. Unless `force` is set,
+    /// also fails if a service would be left with no ready instances. See also the [common
+    /// errors](AdminClient#errors).
     pub async fn revoke(&self, identity: &str, force: bool) -> Result<wire::RevokeResponse, Error> {
         self.set_revoked(identity, false, force).await
     }
 
-    /// Accepts a revoked identity again. Returns false if it was not revoked.
+    /// Restores a revoked identity. Returns `false` if it wasn't revoked.
     ///
     /// # Errors
-    /// [`AdminClient`] lists the errors.
+    /// See the [common errors](AdminClient#errors).
     pub async fn restore(&self, identity: &str) -> Result<bool, Error> {
         Ok(self.set_revoked(identity, true, false).await?.changed)
     }
@@ -52,10 +54,10 @@ impl AdminClient {
             .await
     }
 
-    /// Returns the revoked identities, sorted.
+    /// Returns the revoked identities in sorted order.
     ///
     /// # Errors
-    /// [`AdminClient`] lists the errors.
+    /// See the [common errors](AdminClient#errors).
     pub async fn revoked(&self) -> Result<Vec<wire::Revocation>, Error> {
         let response = self
             .read("ListRevoked", |channel| async move {

@@ -1,5 +1,7 @@
-//! Starts, steers and reads rollouts. A rollout moves calls to new groups in steps, and rolls them
-//! back if they fail.
+//! Starts, controls and inspects rollouts.
+//!
+//! A rollout shifts traffic to new groups in steps, and rolls them back if they fail canary
+//! analysis.
 
 use std::time::Duration;
 
@@ -13,95 +15,102 @@ use crate::change::ChangeOptions;
 use crate::convert::duration_to_wire;
 use crate::stubs::rollouts;
 
-/// The start of a rollout.
+/// A request to start a rollout.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Start {
-    /// The new group of each service: 1 to 64.
+    /// The canary group for each of 1 to 64 services.
     pub canaries: Vec<wire::GroupRef>,
     /// The steps and options.
     pub plan: Plan,
-    /// Roll back the other live rollouts of these services, in the same change.
+    /// Atomically roll back any other rollouts in progress for these services.
     pub replace: bool,
 }
 
-/// The steps of a rollout and its options. What is empty or `None` has the default of the registry.
+/// A rollout's steps and options. Empty and `None` fields use the registry's defaults.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Plan {
-    /// The share of the canaries in each step: 1 to 20 rising numbers up to 10,000. The last step
-    /// of at most 5,000 is the bake, and must exist. Default: 100, 500, 2,500, 5,000, 9,000.
+    /// The canary's share at each step, as 1 to 20 ascending values up to 10,000.
+    ///
+    /// At least one step must be 5,000 or less, and the last such step is the bake. Defaults to
+    /// `[100, 500, 2500, 5000, 9000]`.
     pub steps_basis_points: Vec<u32>,
-    /// The minimum time of each step before the bake, 1 s to 24 h. Each later step takes twice as
-    /// long. Default: 1 minute.
+    /// Minimum duration of each step before the bake, from 1 second to 24 hours. Steps after the
+    /// bake take twice as long. Defaults to 1 minute.
     pub step_time: Option<Duration>,
-    /// The minimum time of the bake, 1 s to 24 h. Default: 10 minutes.
+    /// Minimum bake duration, from 1 second to 24 hours. Defaults to 10 minutes.
     pub bake: Option<Duration>,
-    /// Pause when one of these steps has passed. Each is given by its share, in basis points.
+    /// Steps to pause after, identified by their share in basis points.
     pub pause_at_basis_points: Vec<u32>,
-    /// Pause when any step has passed, with the cause [`Check`](wire::RolloutCause::Check).
+    /// Pause after every step passes, with cause [`Check`](wire::RolloutCause::Check).
     pub pause_for_checks: bool,
-    /// Threshold overrides, which can be parsed from text such as `latency=1.5x` or `error-rate=+1%`.
+    /// Threshold overrides, which can be parsed from text such as `latency=1.5x` or
+    /// `error-rate=+1%`.
     pub thresholds: Vec<wire::SignalThreshold>,
-    /// What happens if a step has not passed in time. Default: the rollout is held.
+    /// What to do if a step doesn't pass in time. By default, the rollout is held.
     pub if_held: wire::IfHeld,
-    /// What happens if too few calls are reported. Default: the rollout is held.
+    /// What to do if callers report too little traffic. By default, the rollout is held.
     pub if_no_data: wire::IfNoData,
-    /// Hold the rollout where it would be rolled back.
+    /// Hold the rollout instead of rolling it back.
     pub report_only: bool,
-    /// Counters of the instances and their bad changes, such as
+    /// Rules for counters in the instances' metrics, such as
     /// `must-not-fall=orders_total{result="paid"}`.
     pub counters: Vec<wire::CounterRule>,
-    /// The names of PromQL queries in the file of `trimtab serve --queries`.
+    /// Names of PromQL queries defined in the `trimtab serve --queries` file.
     pub queries: Vec<String>,
-    /// Whether the service may get calls that ignore the weights.
+    /// Whether the service may receive traffic that bypasses the weights.
     pub allow_bypass: bool,
-    /// The signals that do not count, such as `latency`, or single methods of them, such as
-    /// `success-rate:GET /items`.
+    /// Signals to ignore, either entirely (`latency`) or for one method
+    /// (`success-rate:GET /items`).
     pub ignore: Vec<wire::IgnoreRule>,
-    /// The time limit of a deploy job's check, 1 s to 24 h. Default: 5 minutes.
+    /// Timeout for a deploy job's check, from 1 second to 24 hours. Defaults to 5 minutes.
     pub check_timeout: Option<Duration>,
-    /// Tear down the controls this long after the rollout is done, 1 s to 30 days.
+    /// Tear down the controls this long after the rollout completes, from 1 second to 30 days.
     pub teardown_after: Option<Duration>,
     /// Start at the canary's current share and never go above it. See [`Plan::into_bake`].
     pub is_bake: bool,
 }
 
-/// A pause, resume, promotion or abort of the newest rollout of a service.
+/// A request to pause, resume, promote or abort a service's latest rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RolloutUpdate {
-    /// Any service of the rollout.
+    /// Any service in the rollout.
     pub service: String,
     /// What to do.
     pub action: wire::RolloutAction,
-    /// Refuse the change unless the newest rollout has this id.
+    /// Reject the update unless the latest rollout has this ID.
     pub expected_id: Option<u64>,
-    /// Refuse the change unless this group is the canary. The abort of a rollout that has ended
-    /// needs it, or `expected_id`.
+    /// Reject the update unless this group is the canary. Aborting a finished rollout requires
+    /// either this or `expected_id`.
     pub group: Option<String>,
-    /// Refuse the change unless the rollout waits for the check of the step with this index.
+    /// Reject the update unless the rollout is waiting for a check at this step index.
     pub checked_step: Option<u32>,
-    /// The output of the check. The rollout keeps its last 2 KiB.
+    /// The check's output. Only the last 2 KiB are stored.
     pub check_output: Option<String>,
 }
 
 /// Selects a rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RolloutKey {
-    /// The newest rollout or bake of this service.
+    /// This service's latest rollout or bake.
     Service(String),
-    /// The rollout with this id.
+    /// The rollout with this ID.
     Id(u64),
 }
 
 // === impl AdminClient ===
 
 impl AdminClient {
-    /// Starts a rollout, or joins the live rollout of the same canaries. It continues without this
-    /// process.
+    /// Starts a rollout, or joins one already in progress for the same canaries.
+    ///
+    /// The registry runs the rollout, so it continues if this process exits.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the plan is not valid. [`Error::NotFound`]: a service or a group does
-    /// not exist. [`Error::Rejected`]: a canary has all calls or was rolled back, or a service has
-    /// another live rollout. [`AdminClient`] lists the other errors.
+    /// In addition to the [common errors](AdminClient#errors):
+    ///
+    /// - [`Error::Invalid`] if the plan is invalid.
+    /// - [`Error::NotFound`] if a service or group doesn't exist.
+    /// - [`Error::Rejected`] if a canary already receives all traffic or was rolled back, or a
+    ///   service has another rollout in progress.
     pub async fn start_rollout(
         &self,
         start: &Start,
@@ -120,15 +129,17 @@ impl AdminClient {
         .await
     }
 
-    /// Pauses, resumes, promotes or aborts a rollout, for all of its services.
+    /// Pauses, resumes, promotes or aborts a rollout across all of its services.
     ///
-    /// If another request comes first, an abort without `expected_id` and `checked_step` is sent
-    /// again until the deadline, as a rollback is.
+    /// Like a rollback, an abort is retried on conflict until it times out, unless `expected_id` or
+    /// `checked_step` is set.
     ///
     /// # Errors
-    /// [`Error::NotFound`]: the service has no rollout. [`Error::Conflict`]: the rollout does not
-    /// meet a condition of `update`. [`Error::Rejected`]: it has ended. [`AdminClient`] lists the
-    /// other errors.
+    /// In addition to the [common errors](AdminClient#errors):
+    ///
+    /// - [`Error::NotFound`] if the service has no rollout.
+    /// - [`Error::Conflict`] if a precondition in `update` fails.
+    /// - [`Error::Rejected`] if the rollout has already finished.
     pub async fn update_rollout(
         &self,
         update: &RolloutUpdate,
@@ -156,11 +167,13 @@ impl AdminClient {
         .await
     }
 
-    /// A rollout, with its newest analysis. Unless `possibly_stale` is set, it has every change
-    /// that was acknowledged before.
+    /// Returns a rollout and its latest analysis.
+    ///
+    /// The response reflects every previously acknowledged change, unless `possibly_stale` is set.
     ///
     /// # Errors
-    /// [`Error::NotFound`]: there is no such rollout. [`AdminClient`] lists the other errors.
+    /// Returns [`Error::NotFound`] if the rollout doesn't exist. See also the [common
+    /// errors](AdminClient#errors).
     pub async fn rollout(&self, key: &RolloutKey) -> Result<wire::GetRolloutResponse, Error> {
         self.read_fresh("GetRollout", |channel| async move {
             rollouts(channel).get_rollout(key.to_wire()).await
@@ -168,18 +181,20 @@ impl AdminClient {
         .await
     }
 
-    /// Lets a replica scrape one instance, and returns what a rollout could judge by that.
+    /// Asks a replica to scrape an instance and report which metrics canary analysis can use.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: the instance names no endpoint, or the endpoint cannot be read.
-    /// [`Error::NotFound`]: the service or the instance does not exist. [`Error::Invalid`]: a
-    /// counter is not valid. [`AdminClient`] lists the other errors.
+    /// In addition to the [common errors](AdminClient#errors):
+    ///
+    /// - [`Error::Rejected`] if the instance has no metrics endpoint or the scrape fails.
+    /// - [`Error::NotFound`] if the service or instance doesn't exist.
+    /// - [`Error::Invalid`] if a counter is invalid.
     pub async fn inspect_metrics(
         &self,
         request: &wire::InspectMetricsRequest,
     ) -> Result<wire::InspectMetricsResponse, Error> {
-        // This read gets the deadline of a change, because one attempt has only half of the time,
-        // and a scrape can take 4 seconds.
+        // Use the change timeout even though this is a read: a scrape can take 4 seconds, and each
+        // attempt only gets half of the timeout.
         let remaining = self.remaining_change_timeout("InspectMetrics")?;
         let attempt =
             |channel| async move { rollouts(channel).inspect_metrics(request.clone()).await };
@@ -188,11 +203,13 @@ impl AdminClient {
             .await
     }
 
-    /// Runs each PromQL query of a replica once, for the group of the service with most weight.
+    /// Runs each of a replica's PromQL queries once, against the service's highest-weighted group.
     ///
     /// # Errors
-    /// [`Error::PermissionDenied`]: this client may not deploy the service. [`Error::NotFound`]:
-    /// the service does not exist. [`AdminClient`] lists the other errors.
+    /// In addition to the [common errors](AdminClient#errors):
+    ///
+    /// - [`Error::PermissionDenied`] if this client lacks permission to deploy the service.
+    /// - [`Error::NotFound`] if the service doesn't exist.
     pub async fn inspect_queries(
         &self,
         service: &str,
@@ -209,10 +226,11 @@ impl AdminClient {
             .await
     }
 
-    /// The live rollouts and the last 10 ended ones, newest first: of one service, or of all.
+    /// Lists rollouts in progress and the last 10 finished ones, newest first, optionally filtered
+    /// by service.
     ///
     /// # Errors
-    /// [`AdminClient`] lists the errors.
+    /// See the [common errors](AdminClient#errors).
     pub async fn list_rollouts(
         &self,
         service: Option<&str>,
@@ -229,8 +247,8 @@ impl AdminClient {
 // === impl Plan ===
 
 impl Plan {
-    /// The plan of a bake with this plan's signals, `bake` time and `report_only`. The other
-    /// options don't apply to a bake.
+    /// Converts this to a bake plan, keeping only the options that apply to a bake: the signal
+    /// settings, `bake` and `report_only`.
     pub fn into_bake(self) -> Plan {
         Plan {
             is_bake: true,
@@ -246,7 +264,7 @@ impl Plan {
         }
     }
 
-    /// Takes each option from `other` that this plan does not set. Lists are not merged.
+    /// Fills in unset options from `other`. Lists aren't merged.
     pub fn or(self, other: Plan) -> Plan {
         fn or<T: Default + PartialEq>(value: T, fallback: T) -> T {
             if value == T::default() {
@@ -298,10 +316,10 @@ impl Plan {
     }
 }
 
-// === impl Steering ===
+// === impl RolloutUpdate ===
 
 impl RolloutUpdate {
-    /// Creates a request without conditions.
+    /// Creates an update with no preconditions.
     pub fn new(service: impl Into<String>, action: wire::RolloutAction) -> Self {
         Self {
             service: service.into(),

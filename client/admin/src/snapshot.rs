@@ -1,4 +1,4 @@
-//! Downloads a snapshot file and checks it.
+//! Downloads and verifies snapshot files.
 
 use std::time::Duration;
 
@@ -11,25 +11,23 @@ use trimtab_proto::v1::save_snapshot_response::Part;
 
 use trimtab_client::Error;
 
-/// The name of the request in errors.
+/// The RPC name shown in errors.
 pub(crate) const REQUEST: &str = "SaveSnapshot";
 
-/// The time limit for a chunk. Encoding the largest state takes seconds.
+/// Per-chunk timeout. Encoding a very large state can take several seconds.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The maximum size of a snapshot file.
 const FILE_BYTES_MAX: u64 = (1 << 30) + (1 << 20);
 
-/// A snapshot file in chunks.
+/// A snapshot download, streamed in chunks.
 #[derive(Debug)]
 pub struct SnapshotDownload {
     parts: Streaming<wire::SaveSnapshotResponse>,
-    /// The time limit for a chunk.
     chunk_timeout: Duration,
     verifier: Verifier,
 }
 
-/// The state of the download so far.
+/// Tracks the length and checksum of the data received so far.
 #[derive(Debug, Default)]
 struct Verifier {
     checksum: Checksum,
@@ -49,13 +47,16 @@ impl SnapshotDownload {
         }
     }
 
-    /// Returns the next chunk of at most 1 MiB, or `None` after a complete and undamaged file. Do
-    /// not use the file before that.
+    /// Returns the next chunk (at most 1 MiB), or `None` once the whole file has been verified.
+    ///
+    /// Don't use the file until this returns `None`.
     ///
     /// # Errors
-    /// [`Error::Malformed`]: chunks are missing or damaged, or the file has more than 1,025 MiB.
-    /// [`Error::DeadlineExceeded`]: no chunk arrived within 30 seconds, or within the deadline of the
-    /// client if that is shorter. Other errors: the stream broke.
+    /// - [`Error::Malformed`] if the file is truncated, corrupt or larger than 1,025 MiB.
+    /// - [`Error::DeadlineExceeded`] if no chunk arrives within 30 seconds or the client's timeout,
+    ///   whichever is shorter.
+    ///
+    /// Any other error means that the stream failed.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         if self.verifier.is_complete {
             return Ok(None);
@@ -64,7 +65,7 @@ impl SnapshotDownload {
         let response = timeout(self.chunk_timeout, self.parts.message())
             .await
             .map_err(|_| Error::DeadlineExceeded {
-                waiting_for: "the next piece of the snapshot".to_owned(),
+                waiting_for: "the next snapshot chunk".to_owned(),
                 after: self.chunk_timeout,
             })?
             .map_err(|status| Error::from_status(REQUEST, status))?;
@@ -79,13 +80,13 @@ impl Verifier {
             Some(Part::Chunk(chunk)) => {
                 self.length += chunk.len() as u64;
                 if self.length > FILE_BYTES_MAX {
-                    return Err(malformed("it does not end"));
+                    return Err(malformed("size limit exceeded"));
                 }
                 self.checksum.update(&chunk);
                 Ok(Some(chunk))
             }
             Some(Part::End(end)) => self.end(&end).map(|()| None),
-            None => Err(malformed("it ended too early")),
+            None => Err(malformed("unexpected end of stream")),
         }
     }
 
@@ -93,10 +94,10 @@ impl Verifier {
         let found = self.length;
         if end.length != found {
             let expected = end.length;
-            return Err(malformed(&format!("it has {found} bytes, not {expected}")));
+            return Err(malformed(&format!("expected {expected} bytes, got {found}")));
         }
         if end.checksum != self.checksum.finish() {
-            return Err(malformed("its checksum does not match"));
+            return Err(malformed("checksum mismatch"));
         }
         self.is_complete = true;
         Ok(())
@@ -137,19 +138,19 @@ mod tests {
             let error = after(chunks, last).unwrap_err();
             assert!(error.contains(why), "{error}");
         };
-        rejected(&["abc"], end(b"abcdef"), "it has 3 bytes, not 6");
-        rejected(&["abd", "cef"], end(b"abcdef"), "checksum does not match");
-        rejected(&["abc"], None, "it ended too early");
-        rejected(&[], None, "it ended too early");
+        rejected(&["abc"], end(b"abcdef"), "expected 6 bytes, got 3");
+        rejected(&["abd", "cef"], end(b"abcdef"), "checksum mismatch");
+        rejected(&["abc"], None, "unexpected end of stream");
+        rejected(&[], None, "unexpected end of stream");
     }
 
     #[test]
-    fn a_file_that_does_not_end_is_not_taken_for_ever() {
+    fn oversized_snapshot_is_rejected() {
         let mut verifier = Verifier {
             length: FILE_BYTES_MAX,
             ..Verifier::default()
         };
         let more = verifier.take(Some(Part::Chunk(Bytes::from_static(b"x"))));
-        assert!(more.unwrap_err().to_string().contains("does not end"));
+        assert!(more.unwrap_err().to_string().contains("size limit exceeded"));
     }
 }

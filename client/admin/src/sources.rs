@@ -1,4 +1,4 @@
-//! Lists sources, and decides which of their namespaces may have instances of a service.
+//! Manages sources and which services their namespaces may register.
 
 use trimtab_client::Error;
 use trimtab_proto::v1 as wire;
@@ -8,10 +8,10 @@ use crate::change::ChangeOptions;
 use crate::stubs::sources;
 
 impl AdminClient {
-    /// Returns the sources that have instances or are connected, and the allowed namespaces.
+    /// Lists the sources that are connected or have instances, along with the allowed namespaces.
     ///
     /// # Errors
-    /// [`AdminClient`] lists the errors.
+    /// See the [common errors](AdminClient#errors).
     pub async fn sources(&self) -> Result<wire::ListSourcesResponse, Error> {
         self.read("ListSources", |channel| async move {
             let request = wire::ListSourcesRequest {};
@@ -20,10 +20,10 @@ impl AdminClient {
         .await
     }
 
-    /// Lets one namespace of a source have instances of a service. The service need not exist.
+    /// Allows a source's namespace to register instances of a service, which needn't exist yet.
     ///
     /// # Errors
-    /// [`AdminClient`] lists the errors.
+    /// See the [common errors](AdminClient#errors).
     pub async fn allow_source(
         &self,
         namespace: &wire::AllowedNamespace,
@@ -32,11 +32,11 @@ impl AdminClient {
         self.set_allowed(namespace, false, options).await
     }
 
-    /// Removes the instances that one namespace has of a service, and refuses new ones. If the
-    /// service then has no ready instance, this needs `force`.
+    /// Removes a namespace's instances from a service and blocks it from registering new ones.
     ///
     /// # Errors
-    /// A safety check refuses a change that needs `force`. [`AdminClient`] lists the errors.
+    /// Unless `force` is set, fails if the service would be left with no ready instances. See also
+    /// the [common errors](AdminClient#errors).
     pub async fn deny_source(
         &self,
         namespace: &wire::AllowedNamespace,
@@ -45,12 +45,12 @@ impl AdminClient {
         self.set_allowed(namespace, true, options).await
     }
 
-    /// Removes all instances of a source, or of one of its namespaces. If a service then has no
-    /// ready instance, this needs `force`.
+    /// Removes all of a source's instances, or only those in `namespace`.
     ///
     /// # Errors
-    /// [`Error::NotFound`]: the registry does not know the source. A safety check refuses a change
-    /// that needs `force`. [`AdminClient`] lists the other errors.
+    /// Returns [`Error::NotFound`] if the source is unknown. Unless `force` is set, fails if a
+    /// service would be left with no ready instances. See also the [common
+    /// errors](AdminClient#errors).
     pub async fn remove_source(
         &self,
         source: &str,

@@ -1,4 +1,4 @@
-//! The gRPC clients of the admin API.
+//! Constructors for the admin API's gRPC stubs.
 
 use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
@@ -24,7 +24,7 @@ pub(crate) fn discovery(channel: ReplicaChannel) -> DiscoveryClient<ReplicaChann
     DiscoveryClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// Uses the default size limit, because the responses only describe replicas.
+/// Keeps the default message size limit, because cluster responses are small.
 pub(crate) fn cluster(channel: ReplicaChannel) -> ClusterClient<ReplicaChannel> {
     ClusterClient::new(channel)
 }

@@ -1,4 +1,4 @@
-//! The client of `Sources.Sync`, by which a source writes its instances.
+//! A client for `Sources.Sync`, the stream on which a source publishes its instances.
 
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -10,8 +10,9 @@ use trimtab_proto::v1::{SyncOpen, SyncRequest, SyncResponse};
 
 use crate::stubs;
 
-/// One stream to one replica. Its queue of requests has no bound, so the owner must limit how many
-/// are in flight.
+/// A sync stream to a single replica.
+///
+/// The send queue is unbounded, so the owner must limit in-flight requests.
 #[derive(Debug)]
 pub struct SyncStream {
     requests: mpsc::UnboundedSender<SyncRequest>,
@@ -19,11 +20,12 @@ pub struct SyncStream {
 }
 
 impl SyncStream {
-    /// Opens the stream, and sends `open` and then the `first` requests. Only a response shows that
-    /// the replica is the leader.
+    /// Opens the stream and sends `open`, followed by the requests in `first`.
+    ///
+    /// The replica isn't known to be the leader until it sends a response.
     ///
     /// # Errors
-    /// The replica cannot be reached, or refuses the stream.
+    /// Fails if the replica is unreachable or rejects the stream.
     pub async fn open(
         channel: ReplicaChannel,
         open: SyncOpen,
@@ -43,16 +45,18 @@ impl SyncStream {
         })
     }
 
-    /// Queues a request. If the stream has ended, [`SyncStream::next`] says why.
+    /// Queues a request. If the stream has closed, [`SyncStream::next`] returns the error.
     pub fn send(&self, request: Request) {
         send(&self.requests, request);
     }
 
-    /// Waits for a response. It is `None` if this release does not know its kind. The future can be
-    /// dropped without losing a response.
+    /// Returns the next response, or `None` if this client doesn't recognize its type.
     ///
     /// # Errors
-    /// The stream has ended. If the replica has closed it, the code is UNAVAILABLE.
+    /// Fails once the stream has ended, with `UNAVAILABLE` if the replica closed it cleanly.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Dropping the future doesn't lose a response.
     pub async fn next(&mut self) -> Result<Option<Response>, Status> {
         match self.responses.message().await? {
             Some(message) => Ok(message.response),

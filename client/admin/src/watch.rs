@@ -1,4 +1,4 @@
-//! Watches the view of a service, as callers receive it.
+//! Watches a service's view as callers see it.
 
 use std::time::{Duration, Instant};
 
@@ -18,14 +18,14 @@ use crate::stubs::discovery;
 use trimtab_client::Error;
 use trimtab_client::registry::{ConnectionId, Replicas, Retry};
 
-/// The maximum number of queued requests: hello, subscribe, another subscribe after a change of the
-/// registry, and the acks of a link, which can confirm many changes at once.
+/// Send queue capacity. Besides `Hello` and up to two `Subscribe` requests, the queue holds a
+/// link's acks, which can come in bursts.
 const REQUESTS_QUEUED_MAX: usize = 256;
 
-/// How long to use a replica without a leader before the other replicas are tried again.
+/// How long to wait on a leaderless replica before trying the others again.
 const STALE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A change of the watched service.
+/// A change to the watched service.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum WatchEvent {
@@ -33,41 +33,43 @@ pub enum WatchEvent {
     View(Box<ServiceView>),
     /// The service is not registered.
     Absent {
-        /// The name of the service.
+        /// The service name.
         service: String,
-        /// The revision of the registry.
+        /// The registry's revision.
         revision: u64,
     },
-    /// No replica with a leader was found, or one was found again.
+    /// The watch fell back to a leaderless replica, or recovered.
     Staleness {
-        /// Whether the last view may be old from now on.
+        /// Whether the current view may be stale.
         possibly_stale: bool,
     },
 }
 
-/// Watches one service. Unless it is a link, it does not count as a caller, so no change waits for
-/// it.
+/// A watch on one service.
+///
+/// By default, the watch is an observer: it doesn't count as a caller, and changes don't wait for
+/// its acks. See [`Self::into_link`].
 #[derive(Debug)]
 pub struct ServiceWatch {
     cluster: Replicas,
     timeout: Duration,
     service: String,
     hello: wire::Hello,
-    /// The newest view or absence that was returned.
+    /// The state that `next` last returned.
     known: KnownState,
-    /// The revision that a link has confirmed. 0: none.
+    /// The last revision that a link acknowledged, or 0 if none.
     acked_revision: u64,
-    /// The id of the cluster that `known` came from; 0: nothing is known.
+    /// The cluster that `known` came from, or 0 before the first connection.
     cluster_id: u64,
     stream: Option<OpenStream>,
     reconnect: Reconnect,
-    /// Whether the last message that was used came from a replica without a leader.
+    /// Whether the last accepted message came from a leaderless replica.
     is_stale: bool,
     /// The value of the last [`WatchEvent::Staleness`].
     reported_stale: bool,
 }
 
-/// Identifies a view, or the absence of the service, so that a replica need not send it again.
+/// Identifies the state that the watch already has, so that replicas can skip resending it.
 #[derive(Debug, Default, Clone, Copy)]
 struct KnownState {
     revision: u64,
@@ -80,7 +82,7 @@ struct OpenStream {
     requests: mpsc::Sender<wire::WatchRequest>,
     responses: Streaming<wire::WatchResponse>,
     connection: ConnectionId,
-    /// Whether the replica had a leader at some time during this stream.
+    /// Whether the replica has had a leader at any point since the stream opened.
     had_leader: bool,
 }
 
@@ -109,8 +111,10 @@ impl ServiceWatch {
         }
     }
 
-    /// Makes this watch count as a link: changes of the service then wait for [`Self::confirm`],
-    /// for 8 seconds at most. Call it before [`Self::next`].
+    /// Turns this watch into a link, so that changes to the service wait up to 8 seconds for
+    /// [`Self::confirm`].
+    ///
+    /// Must be called before [`Self::next`].
     #[must_use]
     pub fn into_link(mut self) -> Self {
         self.hello.observer = false;
@@ -119,16 +123,15 @@ impl ServiceWatch {
         self
     }
 
-    /// The revision of the last view or absence that [`Self::next`] has returned; 0 before the
-    /// first one.
+    /// Returns the latest revision that [`Self::next`] has received, or 0 if there is none yet.
     pub fn revision(&self) -> u64 {
         self.known.revision
     }
 
-    /// Confirms all changes up to an earlier value of [`Self::revision`].
+    /// Acknowledges all changes up to `revision`, a value obtained from [`Self::revision`].
     pub fn confirm(&mut self, revision: u64) {
-        // The revisions begin again if the registry has lost its data. A revision from before that
-        // must not confirm changes that this watch has not seen.
+        // Revisions restart if the registry loses its data. Clamp the value so that a revision from
+        // the old cluster can't acknowledge changes that this watch hasn't seen.
         self.acked_revision = revision.min(self.known.revision);
         if let Some(stream) = &self.stream {
             self.send_ack(stream);
@@ -140,19 +143,23 @@ impl ServiceWatch {
             service: self.service.clone(),
             revision: self.acked_revision,
         };
-        // If the queue is full, the connection is broken, and the next one repeats the ack.
+        // A full queue means the connection is dead. The ack is resent after reconnecting.
         let _ = stream.requests.try_send(wire::WatchRequest {
             kind: Some(RequestKind::Ack(ack)),
         });
     }
 
-    /// Returns the next change. The first call returns the current state. Fails over to other
-    /// replicas. It is cancel safe: if the future is dropped, no change is lost and the stream
-    /// stays open.
+    /// Returns the current state on the first call, and the next change on later calls.
+    ///
+    /// Fails over between replicas automatically.
     ///
     /// # Errors
-    /// The errors of [`AdminClient`](crate::AdminClient), if no replica answered before the
-    /// deadline. [`Error::Malformed`]: a view is not valid. It may be called again after an error.
+    /// Returns [`Error::Malformed`] if a view is invalid, or one of the [common
+    /// errors](crate::AdminClient#errors) if no replica responds in time. The watch remains usable
+    /// after an error.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Dropping the future doesn't lose a change or close the stream.
     pub async fn next(&mut self) -> Result<WatchEvent, Error> {
         loop {
             if self.is_stale != self.reported_stale {
@@ -167,7 +174,7 @@ impl ServiceWatch {
             };
             let received = stream.receive(self.is_stale, &self.reconnect).await;
 
-            // Only a stream that has delivered a valid message is put back.
+            // Take the stream so that any error drops it. It's restored after a valid message.
             let stream = self.stream.take().ok_or(Error::Closed)?;
             match received? {
                 Ok(response) => {
@@ -182,8 +189,8 @@ impl ServiceWatch {
                     self.cluster.fail_over(stream.connection);
                     drop(stream);
 
-                    // The position of the replica matters only in the search for a known cluster,
-                    // which this watch does not make.
+                    // The replica index is only used when searching for a specific cluster, which
+                    // this watch never does.
                     let at = (0, Instant::now());
                     let was_established = true;
                     let delay = self.reconnect.on_disconnect(
@@ -205,7 +212,7 @@ impl ServiceWatch {
             .open("Watch", Retry::ReadOnly, self.timeout, |channel| {
                 let (sender, receiver) = mpsc::channel(REQUESTS_QUEUED_MAX);
                 for kind in self.initial_requests() {
-                    // The queue is empty, so it has space for both requests.
+                    // A new queue always has room for both requests.
                     let _ = sender.try_send(wire::WatchRequest { kind: Some(kind) });
                 }
                 requests = Some(sender);
@@ -235,13 +242,13 @@ impl ServiceWatch {
                 service: self.service.clone(),
                 known_revision: self.known.revision,
                 known_checksum: self.known.checksum,
-                // Deltas are not requested, because only few people watch a service.
+                // Admin watches are rare, so deltas aren't worth supporting.
                 ..wire::Subscribe::default()
             }),
         ]
     }
 
-    /// Returns the event of a message, if it has a change.
+    /// Handles a response, returning an event if the service changed.
     fn on_response(
         &mut self,
         response: wire::WatchResponse,
@@ -251,8 +258,8 @@ impl ServiceWatch {
         match response.kind {
             Some(ResponseKind::Welcome(welcome)) => {
                 let before = std::mem::replace(&mut self.cluster_id, welcome.cluster_id);
-                // Revisions of different registries cannot be compared. So the watch forgets its
-                // revision, and subscribes again to get the whole view.
+                // Revisions aren't comparable across clusters, so reset and resubscribe to get a
+                // full view.
                 if before != 0 && before != welcome.cluster_id {
                     self.known = KnownState::default();
                     self.acked_revision = 0;
@@ -261,7 +268,7 @@ impl ServiceWatch {
                     let request = wire::WatchRequest {
                         kind: Some(subscribe),
                     };
-                    // The queue is empty, so it has space for the request.
+                    // The initial requests have been sent, so the queue has room.
                     let _ = stream.requests.try_send(request);
                 }
                 Ok(None)
@@ -293,7 +300,7 @@ impl ServiceWatch {
                     revision: absent.revision,
                 }))
             }
-            // After a reconnect, the replica does not know the last ack.
+            // Resend the last ack, which the replica doesn't have after a reconnect.
             Some(ResponseKind::Unchanged(_)) if self.acked_revision > 0 => {
                 self.send_ack(stream);
                 Ok(None)
@@ -308,14 +315,16 @@ impl ServiceWatch {
 }
 
 impl OpenStream {
-    /// Returns the next message. The inner error is a reason to use another replica. The outer
-    /// error goes to the caller, because the registry has refused the watch itself.
+    /// Receives the next message.
+    ///
+    /// An inner error means that the watch should fail over. An outer error means that the registry
+    /// rejected the watch, so failing over won't help.
     async fn receive(
         &mut self,
         is_stale: bool,
         reconnect: &Reconnect,
     ) -> Result<Result<wire::WatchResponse, DisconnectReason>, Error> {
-        // A replica without a leader is left after a silence, to look for one that has a leader.
+        // Time out on a leaderless replica, so that the watch keeps looking for a healthy one.
         let receive_timeout = if is_stale {
             STALE_TIMEOUT
         } else {
@@ -341,7 +350,7 @@ impl OpenStream {
             return Ok(Ok(response));
         }
 
-        // The replica has no leader. If it has just lost it, another replica may still have one.
+        // If this replica just lost its leader, another replica may still have one.
         if self.had_leader {
             return Ok(Err(DisconnectReason::LostLeader));
         }

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use rand::{Rng, RngExt};
 
-/// Exponential backoff from `initial` to `max`. Each wait is random, between half of the step and
-/// the whole step. So the clients of a lost peer do not reconnect together.
+/// Exponential backoff from `initial` to `max`.
+///
+/// Each delay is jittered to between 50% and 100% of its base value, so that clients don't all
+/// reconnect at the same moment after losing a peer.
 #[derive(Debug, Clone)]
 pub struct Backoff {
     initial: Duration,
@@ -14,7 +16,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Creates a backoff whose first step is `initial` and whose longest step is `max`.
+    /// Creates a backoff whose base delay starts at `initial` and doubles until it reaches `max`.
     pub const fn new(initial: Duration, max: Duration) -> Self {
         Self {
             initial,
@@ -23,20 +25,20 @@ impl Backoff {
         }
     }
 
-    /// Returns the next wait.
+    /// Returns the next delay.
     pub fn next(&mut self, rng: &mut impl Rng) -> Duration {
         let step = self.step;
         self.step = step.saturating_mul(2).min(self.max);
         step.mul_f64(rng.random_range(0.5..=1.0))
     }
 
-    /// Sets the longest step. It also bounds the current step.
+    /// Sets the maximum delay, effective immediately.
     pub fn set_max(&mut self, max: Duration) {
         self.max = max;
         self.step = self.step.min(max);
     }
 
-    /// Returns to the first step. Call it after a success.
+    /// Resets the delay to its initial value. Call this after a successful attempt.
     pub fn reset(&mut self) {
         self.step = self.initial;
     }
@@ -49,7 +51,7 @@ mod tests {
     use rand::rngs::SmallRng;
 
     #[test]
-    fn waits_double_up_to_the_most_and_are_spread() {
+    fn delays_double_up_to_the_maximum_with_jitter() {
         let mut rng = SmallRng::seed_from_u64(7);
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(350));
         for full in [100, 200, 350, 350, 350] {

@@ -1,4 +1,13 @@
-//! Selects the endpoint of the next call. Does no I/O: time and random numbers are parameters.
+//! Client-side load balancing.
+//!
+//! An [`EndpointSet`](endpoint_set::EndpointSet) combines a service's latest view with the state of
+//! its connections to build an immutable [`Picker`](picker::Picker). Each request is then routed in
+//! two stages: a rule, a sticky bucket or the weights select a group, and the balancing policy
+//! selects an endpoint within it. A weighted group's share of traffic therefore doesn't depend on
+//! how many instances it has.
+//!
+//! Request outcomes feed back into latency estimates, outlier detection and load reports. This
+//! module does no I/O, and takes time and randomness as arguments.
 
 pub mod endpoint;
 pub(crate) mod endpoint_group;

@@ -1,9 +1,9 @@
-//! The errors of this crate.
+//! The crate's error type.
 
-/// The reason why a name or a message was refused. Nothing changed.
+/// An argument or message was rejected. The operation had no effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// A name or a number is not valid.
+    /// A name or number is invalid.
     #[error("{0}")]
     Invalid(String),
     /// The registry sent an invalid message.

@@ -1,7 +1,7 @@
-//! Which instances of a service take calls, and why the others do not.
+//! Diagnostics that show which instances receive traffic, and why the others don't.
 //!
-//! `Balancer::explain` of `trimtab-client` returns the current state. Print it as a table, or
-//! serialize it for programs.
+//! Call `Balancer::explain` in `trimtab-client` to take a snapshot, which you can print as a table
+//! or serialize.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,135 +19,137 @@ use crate::policy::Policy;
 use crate::serde_helpers;
 use crate::view::{Group, Instance, InstanceStatus};
 
-/// The state of load balancing for one service, as this process sees it at one moment.
+/// A snapshot of this process's load balancing state for one service.
 ///
-/// `Display` writes a table for people, and `Serialize` writes the fields for programs.
+/// Use `Display` for a human-readable table, or `Serialize` for structured output.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct Explanation {
-    /// The name of the service.
+    /// The service name.
     pub service: String,
-    /// The registry's revision of the view in use. It is 0 before the first view.
+    /// The revision of the view in use, or 0 before the first view.
     pub revision: u64,
-    /// Which kind of groups takes calls.
+    /// The kind of group that is receiving traffic.
     pub level: FallbackLevel,
     /// The route's policy.
     pub policy: Policy,
-    /// All groups of the view, sorted by name. Groups without weight are included.
+    /// Every group in the view, including those without weight, sorted by name.
     pub groups: Vec<GroupExplanation>,
 }
 
-/// The weight, the actual share and the instances of one group.
+/// A group's configured weight, effective share and instances.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct GroupExplanation {
-    /// The name of the group.
+    /// The group name.
     pub name: String,
-    /// The weight in the route, in basis points: 0 to 10,000.
+    /// The weight in the route, in basis points (0 to 10,000).
     pub weight: u32,
-    /// The group's share of the new calls that follow the weights, in percent: 0 to 100. Calls
-    /// that a rule routes are not included.
+    /// The percentage of new requests routed to this group (0 to 100), excluding requests that
+    /// match a rule.
     pub share: f64,
-    /// The reason why the share differs from the weight, or another problem. If several apply, it
-    /// is the first in the order of [`Note`].
+    /// Why the group is degraded or its share differs from its weight. If several notes apply, this
+    /// is the first one listed in [`Note`].
     pub note: Option<Note>,
-    /// All instances of the group, sorted by id. Those outside this process's subset are included.
+    /// Every instance in the group, including those outside this process's subset, sorted by ID.
     pub instances: Vec<InstanceExplanation>,
 }
 
-/// A problem of a group, or a reason for its share.
+/// An unusual condition that affects a group's traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Note {
-    /// The group has weight, but no instance that may take calls is connected or is being
-    /// connected for the first time.
+    /// The group has weight, but none of its eligible instances is connected or connecting.
     Unreachable,
-    /// Ejected and SUSPECT instances take calls too, because the others have less than half of the
-    /// group's connected capacity.
+    /// Healthy instances make up less than half of the group's connected capacity, so ejected and
+    /// suspect instances also receive traffic.
     Panic,
-    /// No READY instance is connected, so SUSPECT instances take calls.
+    /// No ready instance is connected, so traffic goes to suspect instances.
     SuspectsOnly,
-    /// The group takes calls of a group that cannot be reached: its share exceeds its weight by
-    /// more than one basis point.
+    /// The group is absorbing an unreachable group's traffic, which puts its share more than one
+    /// basis point above its weight.
     Failover,
 }
 
-/// The state of one instance, and whether this process sends calls to it.
+/// An instance's state, and whether this process sends it traffic.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct InstanceExplanation {
-    /// The id of the instance, unique within the service.
+    /// The instance ID, which is unique within the service.
     pub id: String,
-    /// The address, `host:port`.
+    /// The address, as `host:port`.
     pub address: String,
-    /// The zone of the instance. It is empty if it is not known.
+    /// The instance's zone, or empty if unknown.
     pub zone: String,
-    /// The status in the registry: `starting`, `ready`, `suspect` or `draining`. It is `retained`
-    /// if the newest view has dropped the instance, and this process keeps it as a last resort.
-    pub status: &'static str,
-    /// The capacity relative to the other instances of the group: 1 to 10,000, without a unit.
-    pub capacity: u32,
-    /// The state of the connection. It is `None` if the instance is draining, or is not in the
-    /// subset that this process connects to.
-    pub connection: Option<ConnectionState>,
-    /// Whether this process ejected the instance because calls to it failed.
-    pub ejected: bool,
-    /// The number of consecutive calls of this process that failed. When an ejection ends, it is
-    /// set to one below the policy's limit. It is 0 if `connection` is `None`.
-    pub consecutive_failures: u32,
-    /// The number of calls of this process in flight. It is 0 if `connection` is `None`.
-    pub in_flight: u32,
-    /// The expected time until the response headers: a moving average, which decays while the
-    /// instance is idle. It is `None` before the first response, and again after a reconnect.
+    /// The status in the registry: `starting`, `ready`, `suspect` or `draining`.
     ///
-    /// It is serialized as `latency_ms`, in milliseconds with up to three decimals.
+    /// The status is `retained` if the instance is missing from the latest view but is being kept
+    /// as a last resort.
+    pub status: &'static str,
+    /// Capacity relative to the group's other instances, from 1 to 10,000.
+    pub capacity: u32,
+    /// The connection state, or `None` if the instance is draining or outside this process's
+    /// subset.
+    pub connection: Option<ConnectionState>,
+    /// Whether this process's outlier detection has ejected the instance.
+    pub ejected: bool,
+    /// How many requests from this process have failed in a row, or 0 if `connection` is `None`.
+    ///
+    /// When an ejection ends, the count is set to one less than the policy's limit.
+    pub consecutive_failures: u32,
+    /// The number of in-flight requests from this process, or 0 if `connection` is `None`.
+    pub in_flight: u32,
+    /// A moving average of the time to response headers, which decays while the instance is idle.
+    ///
+    /// This is `None` until the first response after each connect or reconnect. Serialized as
+    /// `latency_ms`, with up to three decimal places.
     #[serde(
         rename = "latency_ms",
         serialize_with = "serde_helpers::milliseconds_or_null"
     )]
     pub latency: Option<Duration>,
-    /// Whether the instance takes calls, and if not, why.
+    /// Whether the instance receives traffic, and if not, why.
     pub verdict: Verdict,
 }
 
-/// Whether an instance takes calls. If it does not: the first reason that applies.
+/// Whether an instance receives traffic, or the first reason that it doesn't.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Verdict {
-    /// The instance takes calls of its group.
+    /// The instance is receiving traffic.
     Active,
-    /// The instance takes calls for which the caller's zone has no capacity.
+    /// The instance receives traffic that exceeds the capacity of the caller's zone.
     Spillover,
-    /// The group of the instance gets no calls now.
+    /// The instance's group isn't receiving traffic.
     GroupHasNoShare,
-    /// The instance is STARTING.
+    /// The instance is registered but not ready.
     NotReady,
-    /// The instance is DRAINING.
+    /// The instance is draining.
     Draining,
     /// The instance is not in the subset that this process connects to.
     NotInSubset,
-    /// The instance is being connected.
+    /// The connection is still being established.
     Connecting,
-    /// The connection broke or failed.
+    /// The connection was lost or couldn't be established.
     NotConnected,
-    /// The instance has as many calls of this process as the server allows.
+    /// This process has reached its limit of concurrent requests to the instance.
     NoFreeStream,
-    /// The instance is SUSPECT, and other instances of its group are READY.
+    /// The instance is suspect, and its group has ready instances to use instead.
     Suspect,
-    /// The newest view dropped the instance, and this process keeps it as a last resort.
+    /// The instance is missing from the latest view, and is only kept as a last resort.
     Retained,
     /// Outlier detection has ejected the instance.
     Ejected,
-    /// Instances of other zones take the calls.
+    /// Zone-aware routing prefers instances in other zones.
     OtherZone,
-    /// The state of the instance has just changed. The next picker will use the instance.
+    /// The instance just became usable, and will enter rotation when the picker is rebuilt.
     Changing,
 }
 
 impl<C: Connection> Picker<Arc<Endpoint<C>>> {
-    /// Reports for each instance whether it takes calls, and why not.
+    /// Returns a snapshot showing which instances receive traffic, and why the others don't.
     pub fn explain(&self, service: &str, now: Instant) -> Explanation {
         let source = self.source();
         let endpoints: BTreeMap<&str, &Arc<Endpoint<C>>> = source
@@ -159,8 +161,8 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
         let groups = source.view.groups.iter().map(|group| {
             let position = self.position(&group.name);
             let by_weight = position.map(|position| self.localities(position));
-            // A group that only rules send calls to has its own picker, in which it is at position
-            // 0.
+            // A group that only receives traffic through rules has its own picker, where it's at
+            // index 0.
             let by_rule = || Some(self.rule_picker(&group.name)?.localities(0));
             let localities = by_weight.or_else(by_rule);
             let gets_requests = localities.is_some();
@@ -290,7 +292,7 @@ fn note<C: Connection>(
 
 // === impl Explanation ===
 
-/// Writes one line for the service, one line for each group, and a table of the group's instances.
+/// Writes a summary line for the service, then a heading and an instance table for each group.
 impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
@@ -331,7 +333,7 @@ fn write_table(f: &mut fmt::Formatter<'_>, instances: &[InstanceExplanation]) ->
 
     let rows: Vec<[String; 10]> = instances.iter().map(InstanceExplanation::row).collect();
     if rows.is_empty() {
-        return write!(f, "\n  no instance");
+        return write!(f, "\n  no instances");
     }
 
     let mut widths = HEADER.map(str::len);
@@ -374,12 +376,12 @@ impl InstanceExplanation {
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::Unreachable => "cannot be reached, other groups get its calls",
+            Self::Unreachable => "unreachable, traffic fails over to other groups",
             Self::Panic => {
-                "less than half is READY and not ejected, so all that are connected take calls"
+                "panic mode: less than 50% healthy, using all connected instances"
             }
-            Self::SuspectsOnly => "no READY instance is connected, so SUSPECT ones take calls",
-            Self::Failover => "gets calls of a group that cannot take them",
+            Self::SuspectsOnly => "no ready instance is connected, using suspect instances",
+            Self::Failover => "includes failover traffic from an unreachable group",
         })
     }
 }
@@ -387,20 +389,20 @@ impl fmt::Display for Note {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::Active => "takes calls",
-            Self::Spillover => "takes calls that leave the caller's zone",
-            Self::GroupHasNoShare => "no: its group has no share",
-            Self::NotReady => "no: it is not READY",
-            Self::Draining => "no: it is draining",
-            Self::NotInSubset => "no: not in this caller's subset",
-            Self::Connecting => "no: it is being connected",
-            Self::NotConnected => "no: it is not connected",
-            Self::NoFreeStream => "no: no free stream",
-            Self::Suspect => "no: it is SUSPECT and others are READY",
-            Self::Retained => "no: not in the newest view, and others are READY",
-            Self::Ejected => "no: ejected, as it failed calls",
-            Self::OtherZone => "no: other zones have the capacity",
-            Self::Changing => "no: its state just changed",
+            Self::Active => "receiving traffic",
+            Self::Spillover => "receiving spillover from the caller's zone",
+            Self::GroupHasNoShare => "skipped: group receives no traffic",
+            Self::NotReady => "skipped: not ready",
+            Self::Draining => "skipped: draining",
+            Self::NotInSubset => "skipped: not in this caller's subset",
+            Self::Connecting => "skipped: connecting",
+            Self::NotConnected => "skipped: not connected",
+            Self::NoFreeStream => "skipped: concurrent request limit reached",
+            Self::Suspect => "skipped: suspect",
+            Self::Retained => "skipped: missing from the latest view",
+            Self::Ejected => "skipped: ejected after failed requests",
+            Self::OtherZone => "skipped: other zones are preferred",
+            Self::Changing => "skipped: about to enter rotation",
         })
     }
 }

@@ -1,15 +1,19 @@
-//! The parts of `trimtab-client` that do no I/O: load balancing and the watch protocol.
+//! The sans-I/O core of `trimtab-client`: load balancing and the watch protocol.
 //!
-//! Programs use `trimtab-client`, which re-exports what they need. This crate is for
-//! `trimtab-client`, the simulation and benchmarks.
+//! Applications should depend on `trimtab-client`, which re-exports the types they need. This crate
+//! exists so that the client, the simulation and the benchmarks can share the same logic.
 //!
-//! It opens no sockets and starts no tasks. Time and random numbers are parameters, so one seed
-//! determines a simulated run of the production code. Logs and metrics go to the facades of
-//! `tracing` and `metrics`.
+//! [`watch`] turns messages from the registry into a [`view::View`] of each service, and
+//! [`balance`] uses that view to pick an endpoint for each request. [`load_report`] aggregates the
+//! outcomes, which go back to the registry on the watch stream.
+//!
+//! Nothing here opens a socket or spawns a task. Time and randomness are passed in, so a simulation
+//! of the production code is reproducible from one seed. Logs and metrics use the `tracing` and
+//! `metrics` facades.
 
 #![cfg_attr(
     test,
-    allow(clippy::disallowed_methods, reason = "a test may start at any time")
+    allow(clippy::disallowed_methods, reason = "tests need an arbitrary start time")
 )]
 
 pub mod backoff;

@@ -1,4 +1,9 @@
-//! Counts the calls to each group, for load reports to the registry.
+//! Aggregates request outcomes into load reports for the registry.
+//!
+//! Each service has one [`Loads`], which holds counters for each of its groups. Endpoints update
+//! the counters as attempts start and finish, and each report drains them, so a report covers only
+//! the time since the previous one. Requests routed by a rule are counted separately from those
+//! routed by weight.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,22 +26,24 @@ mod tests;
 mod upload;
 mod waits;
 
-/// Calls to the groups of one service.
+/// Request statistics for a service's groups.
 #[derive(Debug)]
 pub struct Loads {
     service: Arc<str>,
     groups: Mutex<Groups>,
-    /// Calls that found no instance since the last report.
+    /// Requests since the last report for which no instance was available.
     no_instance: AtomicU64,
     counts_instances: Arc<AtomicBool>,
     sampling: Arc<Sampling>,
 }
 
-/// The calls by group, and by whether a rule routed them.
+/// Keyed by group name and whether the requests were routed by a rule.
 type Groups = BTreeMap<(Arc<str>, bool), Arc<GroupLoad>>;
 
-/// A call that waits for its first instance. If it is dropped without an instance, it counts as an
-/// error.
+/// A guard for a request that is waiting for an instance.
+///
+/// Dropping the guard without calling [`WaitingRequest::found`] counts the request as an error,
+/// unless it was already sent to another instance.
 #[derive(Debug)]
 pub struct WaitingRequest<'a> {
     loads: Option<&'a Loads>,
@@ -46,7 +53,7 @@ pub struct WaitingRequest<'a> {
 // === impl Loads ===
 
 impl Loads {
-    /// Creates counts of a service without calls.
+    /// Creates empty statistics for `service`.
     pub fn new(service: &Arc<str>) -> Self {
         Self {
             service: Arc::clone(service),
@@ -61,20 +68,21 @@ impl Loads {
         &self.service
     }
 
-    /// Sets whether reports also have the successful calls of each instance.
+    /// Sets whether reports include per-instance success counts.
     pub(crate) fn set_counts_instances(&self, counts: bool) {
         self.counts_instances.store(counts, Ordering::Relaxed);
     }
 
-    /// Sets the canary that a rollout compares with the other groups. Without one, no response is
-    /// sampled.
+    /// Enables response sampling for a rollout of `canary`, or disables it if `canary` is `None`.
     pub(crate) fn set_canary(&self, canary: Option<&Arc<str>>, reads_bodies: bool) {
         self.sampling.set_canary(canary, reads_bodies);
     }
 
-    /// Records that a call waits for an instance. Set `counts` if the call was not sent to any
-    /// instance before: only then is it an error if no instance is found. `rule_group` is set if a
-    /// rule routes the call.
+    /// Returns a guard for a request that is waiting for an instance.
+    ///
+    /// Pass `true` for `counts` if the request hasn't been sent anywhere yet, so that failing to
+    /// find an instance is reported as an error. `rule_group` is the target of the matching rule,
+    /// if any.
     pub fn wait(&self, counts: bool, rule_group: Option<Arc<str>>) -> WaitingRequest<'_> {
         WaitingRequest {
             loads: counts.then_some(self),
@@ -82,7 +90,7 @@ impl Loads {
         }
     }
 
-    /// Records a call that no instance accepted. If a rule routed it, it counts for that group.
+    /// Records a request that no instance accepted, attributing it to `rule_group` if set.
     pub fn record_no_instance(&self, rule_group: Option<&Arc<str>>) {
         if let Some(group) = rule_group {
             self.by_rule(group).record_no_instance();
@@ -91,13 +99,13 @@ impl Loads {
         }
     }
 
-    /// The counts of a group, shared by its endpoints.
+    /// Returns the counters shared by a group's endpoints.
     pub(crate) fn group(&self, name: &Arc<str>) -> Arc<GroupLoad> {
         let by_rule = false;
         self.load(name, by_rule)
     }
 
-    /// The counts of the calls that rules send to a group.
+    /// Returns the counters for requests that rules route to a group.
     pub(crate) fn by_rule(&self, name: &Arc<str>) -> Arc<GroupLoad> {
         let by_rule = true;
         self.load(name, by_rule)
@@ -109,7 +117,8 @@ impl Loads {
             .entry((Arc::clone(name), by_rule))
             .or_insert_with(|| {
                 let metrics = GroupMetrics::new(&self.service, name);
-                // The calls of a rule differ from the others, so a rollout does not judge them.
+                // Rule-routed requests aren't representative, so they aren't sampled for canary
+                // analysis.
                 let sampling = if by_rule {
                     Arc::default()
                 } else {
@@ -124,7 +133,7 @@ impl Loads {
         Arc::clone(load)
     }
 
-    /// The number of calls in flight to each group, without groups that have none.
+    /// Returns the number of in-flight requests for each group that has any.
     pub(crate) fn in_flight(&self) -> Vec<(Arc<str>, u32)> {
         let groups = self.groups();
         let mut counts: Vec<_> = groups
@@ -132,17 +141,19 @@ impl Loads {
             .map(|(group, _)| (Arc::clone(group), in_flight(&groups, group)))
             .filter(|(_, in_flight)| *in_flight > 0)
             .collect();
-        // A group has a second key if rules route calls to it. Both keys gave the same total.
+        // A group targeted by a rule has two keys, which both produced the same total.
         counts.dedup_by(|(one, _), (other, _)| one == other);
         counts
     }
 
-    /// Returns the calls since the last report. With `all`, it includes unchanged groups, for a
-    /// replica that has no report yet. Removes groups without endpoints after their last report.
+    /// Drains the counters and returns a report for each group with new activity.
+    ///
+    /// Set `all` to include idle groups, as needed for the first report to a replica. Groups that
+    /// no longer have endpoints are removed after their final report.
     pub(crate) fn report(&self, now: Instant, all: bool) -> Vec<GroupReport> {
         let mut groups = self.groups();
-        // Endpoints share the counts of their group. Counts that only this map holds can get no
-        // more calls, so they are removed once they are reported.
+        // If this map holds the only reference, no endpoint can add to the counters, so drop them
+        // once they've been reported.
         groups.retain(|_, load| Arc::strong_count(load) > 1 || load.has_changed());
 
         let baselines: Vec<_> = groups.values().filter_map(|load| load.baseline()).collect();
@@ -153,7 +164,8 @@ impl Loads {
             load.count_hanging(baseline, now);
             if all || load.has_changed() {
                 let mut report = load.report(group, *by_rule, now);
-                // This is read after `report`, so that a later change causes another report.
+                // Read this after `report` clears `has_changed`, so that a concurrent change
+                // triggers another report.
                 report.in_flight = in_flight(&groups, group);
                 reports.push(report);
             }
@@ -182,7 +194,7 @@ impl Loads {
     }
 }
 
-/// All calls in flight to a group.
+/// Returns a group's in-flight requests, whether routed by weight or by rule.
 fn in_flight(groups: &Groups, group: &Arc<str>) -> u32 {
     let both = groups.range((Arc::clone(group), false)..=(Arc::clone(group), true));
     both.map(|(_, load)| load.in_flight()).sum()
@@ -191,7 +203,7 @@ fn in_flight(groups: &Groups, group: &Arc<str>) -> u32 {
 // === impl WaitingRequest ===
 
 impl WaitingRequest<'_> {
-    /// Call it when the call has an instance.
+    /// Disarms the guard once the request has an instance.
     pub fn found(mut self) {
         self.loads = None;
     }

@@ -1,7 +1,7 @@
-//! Metrics of calls and endpoints. `trimtab_client::guide` lists them.
+//! Request and endpoint metrics. See `trimtab_client::guide` for the full list.
 //!
-//! Handles that calls use are created once. A recorder that is installed later does not receive
-//! them.
+//! Handles used on the request path are created once, so they don't report to a recorder that is
+//! installed later.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use metrics::{Counter, Histogram, Label, SharedString, counter, gauge, histogram
 
 use crate::outcome::Outcome;
 
-/// Calls to one group.
+/// Request metrics for one group.
 #[derive(Debug)]
 pub(crate) struct GroupMetrics {
     requests: RequestCounters,
     seconds: Histogram,
 }
 
-/// Calls by outcome.
+/// Request counters, by outcome.
 #[derive(Debug, Clone)]
 pub(crate) struct RequestCounters {
     success: Counter,
@@ -28,22 +28,22 @@ pub(crate) struct RequestCounters {
     canceled: Counter,
 }
 
-/// Gauges of the endpoints of one service.
+/// Endpoint gauges for one service.
 #[derive(Debug)]
 pub(crate) struct EndpointSetMetrics {
     service: Arc<str>,
-    /// The values that were set last.
+    /// The most recently published values.
     groups: BTreeMap<Arc<str>, EndpointCounts>,
 }
 
-/// Endpoints of one group, by state.
+/// A group's endpoint counts, by state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct EndpointCounts {
     pub(crate) connected: usize,
     pub(crate) connecting: usize,
     pub(crate) disconnected: usize,
     pub(crate) ejected: usize,
-    /// Whether ejected endpoints take calls too.
+    /// Whether the group is in panic mode, where ejected endpoints also receive traffic.
     pub(crate) in_panic: bool,
 }
 
@@ -67,7 +67,6 @@ impl GroupMetrics {
 // === impl RequestCounters ===
 
 impl RequestCounters {
-    /// Counters of one instance.
     pub(crate) fn for_instance(service: &Arc<str>, group: &Arc<str>, id: &Arc<str>) -> Self {
         let labels = with_label(&group_labels(service, group), "instance", Arc::clone(id));
         Self::new("trimtab_client_instance_requests_total", &labels)
@@ -115,7 +114,7 @@ impl EndpointSetMetrics {
         counter!("trimtab_client_ejections_total", labels).increment(1);
     }
 
-    /// Updates the gauges that changed. The gauges of removed groups become 0.
+    /// Updates the gauges that changed, and zeroes them for groups that were removed.
     pub(crate) fn update(
         &mut self,
         revision: u64,

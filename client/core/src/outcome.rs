@@ -1,54 +1,54 @@
-//! How an attempt of a call ends, and what that counts for.
+//! Attempt outcomes, and how each one is counted.
 //!
-//! Ejection asks whether another endpoint would do better. A load report asks whether the release
-//! served the call. So they count the same outcome differently:
+//! Outlier detection asks whether another endpoint would have done better, while load reports ask
+//! whether the release served the request. They therefore count some outcomes differently:
 //!
-//! | outcome | for ejection | in load reports |
+//! | Outcome | Outlier detection | Load reports |
 //! |---|---|---|
-//! | `Success` | success | call |
+//! | `Success` | success | success |
 //! | `ClientError` | success | client error |
-//! | `Failure`, `Reset` | failure | failed call |
-//! | `ConnectionLost`, `Overloaded` | nothing | failed call |
-//! | `Superseded` | failure | given up |
-//! | `Canceled` | failure, if it waited long | given up |
-//! | `Abandoned` | nothing | given up |
-//! | `UploadFailed` | nothing | cancelled |
-//! | `NotSent` | nothing | nothing |
+//! | `Failure`, `Reset` | failure | failure |
+//! | `ConnectionLost`, `Overloaded` | ignored | failure |
+//! | `Superseded` | failure | canceled, unless hung |
+//! | `Canceled` | failure after a long wait | canceled, unless hung |
+//! | `Abandoned` | ignored | canceled, unless hung |
+//! | `UploadFailed` | ignored | canceled |
+//! | `NotSent` | ignored | ignored |
 //!
-//! A call that is given up is a failed call if it waited far longer than usual for its response.
-//! Otherwise it is reported as cancelled.
+//! A hung request, meaning one that waited far longer than usual for a response, is reported as a
+//! failure.
 
-/// How an attempt of a call ended.
+/// The result of one attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The endpoint served the call.
+    /// The endpoint handled the request successfully.
     Success,
-    /// The response blames the request, such as 404 or `UNIMPLEMENTED`.
+    /// The response indicates a problem with the request, such as 404 or `UNIMPLEMENTED`.
     ClientError,
-    /// The endpoint did not answer, or the response is a failure of the endpoint.
+    /// The endpoint didn't respond, or returned a server error.
     Failure,
-    /// A connection broke that carried only this call. The endpoint still gets other calls.
+    /// A connection carrying only this request was lost. The endpoint remains in rotation.
     Reset,
-    /// The connection of all calls broke. The endpoint needs no ejection: it takes no calls while
-    /// it is disconnected.
+    /// The shared connection was lost. There's no need to eject the endpoint, since it's out of
+    /// rotation while disconnected.
     ConnectionLost,
     /// The endpoint reported that it is overloaded.
     Overloaded,
-    /// A later attempt of the same call got its response first.
+    /// A later attempt for the same request got a response first.
     Superseded,
-    /// The caller dropped the call.
+    /// The caller dropped the request.
     Canceled,
-    /// The call ended without a result, and the cause may be in the caller. For example, an earlier
-    /// attempt got its response.
+    /// The attempt was stopped for a reason that may not be the endpoint's fault, such as an
+    /// earlier attempt getting a response first.
     Abandoned,
     /// The request body stalled or returned an error, which says nothing about the endpoint.
     UploadFailed,
-    /// The endpoint did not receive the call. The call is not counted.
+    /// The request never reached the endpoint, so it isn't counted.
     NotSent,
 }
 
 impl Outcome {
-    /// Whether the endpoint answered, and the response is not a failure.
+    /// Returns `true` if the endpoint responded with a success or a client error.
     pub fn is_healthy_response(self) -> bool {
         matches!(self, Self::Success | Self::ClientError)
     }

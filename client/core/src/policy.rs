@@ -1,7 +1,7 @@
-//! The balancing policy of a route: what callers do beyond the weights.
+//! A route's load balancing policy.
 //!
-//! Operators change it with `trimtab policy`. Callers receive it with the next view and apply it
-//! from the next call on.
+//! Operators change the policy with `trimtab policy`. Callers receive it in the next view and apply
+//! it to all subsequent requests.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -11,57 +11,53 @@ use serde::Serialize;
 
 use crate::serde_helpers;
 
-/// The maximum of [`Policy::subset_size`], in instances of one group.
+/// Upper bound for [`Policy::subset_size`].
 pub const SUBSET_SIZE_MAX: u32 = 10_000;
-/// The maximum of [`Policy::slow_start`]: one hour.
+/// Upper bound for [`Policy::slow_start`] (one hour).
 pub const SLOW_START_MAX: Duration = Duration::from_secs(3_600);
-/// The maximum of [`OutlierPolicy::consecutive_failures`], in calls.
+/// Upper bound for [`OutlierPolicy::consecutive_failures`].
 pub const CONSECUTIVE_FAILURES_MAX: u32 = 1_000;
-/// The maximum of [`OutlierPolicy::base_ejection`]: one hour.
+/// Upper bound for [`OutlierPolicy::base_ejection`] (one hour).
 pub const BASE_EJECTION_MAX: Duration = Duration::from_secs(3_600);
 
-/// The settings of a route beyond its weights.
+/// A route's load balancing settings.
 ///
-/// This type does not check the bounds of its fields. A caller that receives a larger value than
-/// the maximum uses the maximum.
+/// This type doesn't validate its fields. Callers clamp any out-of-range values that they receive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct Policy {
-    /// The groups without weight that get calls if no group with weight can be reached. Default:
+    /// Where traffic goes when no weighted group is reachable. Defaults to
     /// [`FallbackPolicy::Dark`].
     pub fallback: FallbackPolicy,
-    /// How a caller picks an endpoint within a group. Default: [`Balancing::LeastLoaded`].
+    /// How a caller picks an endpoint within a group. Defaults to [`Balancing::LeastLoaded`].
     pub balancing: Balancing,
-    /// Whether callers prefer instances of their own zone, as far as these have capacity. Default:
-    /// false.
+    /// Whether callers prefer instances in their own zone, as capacity allows. Defaults to `false`.
     pub prefer_zone: bool,
-    /// The number of instances of each group that a caller connects to, 1 to [`SUBSET_SIZE_MAX`].
-    /// Default: `None`, which means all instances, up to the caller's own limit of connections.
-    pub subset_size: Option<NonZeroU32>,
-    /// The time in which a new instance rises to its full share of its group's calls, at most
-    /// [`SLOW_START_MAX`]. Its capacity counts as a tenth at first, and rises in equal steps.
-    /// Default: 0, which gives it the full share at once.
+    /// How many instances a caller connects to in each group, from 1 to [`SUBSET_SIZE_MAX`].
     ///
-    /// It is serialized as `slow_start_ms`, in milliseconds.
+    /// The default, `None`, connects to every instance, up to the caller's own connection limit.
+    pub subset_size: Option<NonZeroU32>,
+    /// The period over which traffic to a new instance ramps up, at most [`SLOW_START_MAX`].
+    ///
+    /// The instance starts at a tenth of its capacity and grows in equal steps. Defaults to zero,
+    /// which disables slow start. Serialized as `slow_start_ms`.
     #[serde(
         rename = "slow_start_ms",
         serialize_with = "serde_helpers::milliseconds"
     )]
     pub slow_start: Duration,
-    /// When a caller ejects an instance that fails its calls.
+    /// Outlier detection settings.
     pub outliers: OutlierPolicy,
 }
 
-/// The groups without weight that get calls if no group with weight can be reached. A group that
-/// was rolled back never does.
+/// Where traffic goes when no weighted group is reachable. Rolled-back groups are never used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FallbackPolicy {
-    /// No group: the calls fail.
+    /// Fail requests instead of falling back.
     None,
-    /// Standby groups, then groups that are being torn down, then groups of another region.
+    /// Fall back to standby, retiring and remote groups, in that order.
     Standby,
-    /// Standby groups, then dark groups, then groups that are being torn down, then groups of
-    /// another region.
+    /// Fall back to standby, dark, retiring and remote groups, in that order.
     #[default]
     Dark,
 }
@@ -76,18 +72,18 @@ impl fmt::Display for FallbackPolicy {
     }
 }
 
-/// How a caller picks an endpoint within a group. All variants respect the capacity of instances.
+/// How a caller picks an endpoint within a group. Every algorithm accounts for instance capacity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Balancing {
-    /// The less loaded of two random endpoints, by calls in flight and latency.
+    /// Picks the less loaded of two random endpoints, based on in-flight requests and latency.
     #[default]
     LeastLoaded,
-    /// Each endpoint in turn, with turns in proportion to its capacity.
+    /// Cycles through the endpoints, weighted by capacity.
     RoundRobin,
-    /// The endpoint that the hash of the call's key selects. Calls without a key are balanced as
-    /// with `LeastLoaded`.
+    /// Picks an endpoint by hashing the request's sticky key. Requests without a key use
+    /// `LeastLoaded`.
     ConsistentHash,
 }
 
@@ -101,25 +97,27 @@ impl fmt::Display for Balancing {
     }
 }
 
-/// Outlier detection: when a caller ejects an instance, and for how long. The defaults are Envoy's.
+/// Controls when a caller ejects a failing instance, and for how long. The defaults match Envoy's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct OutlierPolicy {
-    /// Whether instances are ejected. Default: true.
+    /// Whether outlier detection is enabled. Defaults to `true`.
     pub enabled: bool,
-    /// The number of failed calls in a row that ejects an instance, 1 to
-    /// [`CONSECUTIVE_FAILURES_MAX`]. Default: 5. A caller that receives 0 uses the default.
+    /// Consecutive failures that trigger an ejection, from 1 to [`CONSECUTIVE_FAILURES_MAX`].
+    ///
+    /// Zero selects the default of 5.
     pub consecutive_failures: u32,
-    /// The percentage of a group's READY and connected instances that may be ejected at a time, 1
-    /// to 100. The number is rounded down. It is at least one instance, but never all of them.
-    /// Default: 10. A caller that receives 0 uses the default.
+    /// Maximum percentage of a group's ready, connected instances that can be ejected, from 1
+    /// to 100.
+    ///
+    /// The resulting count is rounded down with a minimum of one, but the last instance is never
+    /// ejected. Zero selects the default of 10.
     pub max_ejected_percent: u32,
-    /// The duration of the first ejection, at most [`BASE_EJECTION_MAX`]. Default: 30 seconds. A
-    /// caller that receives 0 uses the default.
+    /// Duration of an instance's first ejection, at most [`BASE_EJECTION_MAX`].
     ///
-    /// Each further ejection is longer by this duration, up to 5 minutes or this duration,
-    /// whichever is longer. Each is then extended by a random 0 to 10 percent.
+    /// Each repeat ejection grows by this amount, up to 5 minutes (or the base duration, if that's
+    /// longer). Up to 10% jitter is then added.
     ///
-    /// It is serialized as `base_ejection_ms`, in milliseconds.
+    /// Zero selects the default of 30 seconds. Serialized as `base_ejection_ms`.
     #[serde(
         rename = "base_ejection_ms",
         serialize_with = "serde_helpers::milliseconds"

@@ -1,11 +1,12 @@
-//! The traits of responses: small facts about their form, by which a rollout finds a wrong response
-//! that has the status 200. A trait has a name, and never a value.
+//! Response features, which let a rollout catch broken responses that still have status 200.
 //!
-//! A caller learns which traits the control's responses to a method nearly always have. For a
-//! sample of the responses of both releases, it reports which of those traits they lack.
+//! A feature is a structural fact about a response, such as the presence of a header or JSON field.
+//! Only names are recorded, never values. For each method, a caller learns which features the
+//! control's responses nearly always include. It then samples responses from both releases and
+//! reports which of those features are missing.
 //!
-//! Envoy has the same rules in `server/src/adapters/xds/request_stats/response_features.lua`, and
-//! `tests/vectors/response_features.json` has examples for both.
+//! `server/src/adapters/xds/request_stats/response_features.lua` implements the same rules for
+//! Envoy, and `tests/vectors/response_features.json` contains shared test vectors.
 
 mod body;
 mod head;
@@ -14,19 +15,20 @@ mod sampler;
 pub use self::body::Reader;
 pub use self::sampler::{Comparison, Sampler};
 
-/// A longer name is probably data, and so is a name with more digits.
+/// Names that exceed these length or digit limits are probably data, such as IDs, and are ignored.
 const NAME_BYTES_MAX: usize = 40;
 const DIGITS_MAX: usize = 2;
 
 const FIELD: &str = "field ";
 const UTF_8: &str = "utf-8";
 
-/// The traits of one response.
+/// The features found in one response.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Features {
-    /// Such as `header etag`, `cookie session path`, `type json`, `field price` or `utf-8`.
+    /// Feature names, such as `header etag`, `cookie session path`, `type json`, `field price` or
+    /// `utf-8`.
     pub names: Vec<String>,
-    /// Whether `names` has all its fields. That is not known if the body is compressed or long.
+    /// Whether `names` includes every field in the body. False for compressed or long bodies.
     pub knows_fields: bool,
     /// Whether the body contains a JSON array of objects with at least one item, and no `errors`.
     pub has_items: bool,
@@ -43,7 +45,7 @@ impl Features {
         }
     }
 
-    /// Whether the response is known not to have this trait.
+    /// Returns `true` if the response definitely lacks the named feature.
     fn lacks(&self, name: &str) -> bool {
         let is_known = match name {
             UTF_8 => self.was_read,
@@ -61,7 +63,7 @@ fn is_name_byte(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || b"._-".contains(byte)
 }
 
-/// The name as a text, if it looks like an identifier in a program.
+/// Returns `name` as a string if it looks like an identifier rather than data.
 fn identifier(name: &[u8]) -> Option<&str> {
     let first = *name.first()?;
     let is_identifier = name.len() <= NAME_BYTES_MAX

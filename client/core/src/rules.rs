@@ -1,4 +1,4 @@
-//! Finds the rule of a route that matches a request. `tests/vectors/rules.json` has examples.
+//! Matches requests against a route's rules. See `tests/vectors/rules.json` for examples.
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use http::request;
 use trimtab_proto::v1 as wire;
 use wire::named_value::Value;
 
-/// The rules of a route, in order.
+/// A route's rules, in evaluation order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Rules(Vec<Rule>);
 
@@ -16,9 +16,9 @@ pub(crate) struct Rules(Vec<Rule>);
 pub(crate) struct Rule {
     condition: Condition,
     pub(crate) group: Arc<str>,
-    /// Whether calls follow the weights while the group cannot be reached.
+    /// Whether matching requests fall back to weighted routing when the group is unreachable.
     pub(crate) fallback: bool,
-    /// The rule as operators write it.
+    /// The rule in CLI syntax.
     pub(crate) text: String,
 }
 
@@ -32,7 +32,8 @@ enum Condition {
 // === impl Rules ===
 
 impl Rules {
-    /// Leaves out rules with a condition that only a newer registry knows.
+    /// Converts rules from the wire format, skipping any whose condition this version doesn't
+    /// recognize.
     pub(crate) fn from_wire(rules: &[wire::Rule]) -> Self {
         let known = rules.iter().filter_map(|rule| {
             Some(Rule {
@@ -45,14 +46,14 @@ impl Rules {
         Self(known.collect())
     }
 
-    /// Whether a rule sends calls to this group.
+    /// Returns `true` if any rule routes to `group`.
     pub(crate) fn targets(&self, group: &str) -> bool {
         self.0.iter().any(|rule| *rule.group == *group)
     }
 
-    /// The first rule that matches.
+    /// Returns the first rule that matches `request`.
     pub(crate) fn find(&self, request: &request::Parts) -> Option<&Rule> {
-        // Cookies can be long, so they are read once for all rules.
+        // Cookie headers can be long, so parse them at most once.
         let by_cookie = LazyCell::new(|| self.first_by_cookie(&request.headers));
         let mut rules = self.0.iter().enumerate();
         let found = rules.find(|(position, rule)| match &rule.condition {
@@ -63,10 +64,10 @@ impl Rules {
         found.map(|(_, rule)| rule)
     }
 
-    /// The position of the first rule that matches a cookie.
+    /// Returns the index of the first cookie rule that matches.
     fn first_by_cookie(&self, headers: &HeaderMap) -> Option<usize> {
         let lines = headers.get_all(COOKIE).into_iter();
-        // xDS clients join several cookie headers with commas, so a comma ends a cookie too.
+        // xDS clients join multiple cookie headers with commas, so treat commas as separators too.
         let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| b";,".contains(byte)));
 
         let positions = cookies.filter_map(|cookie| {
@@ -99,7 +100,7 @@ impl Condition {
     }
 }
 
-/// Joins the values of a repeated header with commas, as gRPC and Envoy do.
+/// Matches a header, joining repeated values with commas as gRPC and Envoy do.
 fn header_matches(headers: &HeaderMap, name: &HeaderName, expected: &Value) -> bool {
     let values = headers.get_all(name);
     let mut each = values.iter().map(HeaderValue::as_bytes);

@@ -9,7 +9,6 @@ fn rounded_milliseconds(duration: Duration) -> f64 {
     duration.as_micros() as f64 / 1_000.0
 }
 
-/// Serializes a duration.
 pub(crate) fn milliseconds<S: Serializer>(
     duration: &Duration,
     serializer: S,
@@ -17,7 +16,6 @@ pub(crate) fn milliseconds<S: Serializer>(
     serializer.serialize_f64(rounded_milliseconds(*duration))
 }
 
-/// Serializes a duration that may be missing.
 pub(crate) fn milliseconds_or_null<S: Serializer>(
     duration: &Option<Duration>,
     serializer: S,

@@ -1,4 +1,4 @@
-//! Session affinity: keys of calls, and the buckets that they belong to.
+//! Session affinity: sticky keys and the buckets they hash to.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,48 +8,51 @@ use http::{Extensions, request};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The number of buckets. A bucket is one basis point of a route.
+/// The number of buckets. Each corresponds to one basis point of route weight.
 pub const BUCKETS: u16 = 10_000;
 
-/// The request header with the bucket, as a decimal number from 0 to 9999.
+/// The request header that carries the bucket, as a decimal number from 0 to 9999.
 pub const BUCKET_HEADER: HeaderName = HeaderName::from_static("trimtab-bucket");
 
-/// Identifies a user, session or cart. Calls with the same key go to the same group, while the
-/// route stays the same and that group can be reached. A retry may go to another group.
+/// A key that keeps related requests on one release, such as a user, session or cart ID.
+///
+/// Requests with the same key go to the same group as long as the route is unchanged and the group
+/// is reachable. Retries may go to a different group.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct StickyKey {
     bytes: Arc<[u8]>,
 }
 
-/// One of the [`BUCKETS`] equal parts into which all keys are divided, numbered from 0 to 9999.
+/// A number from 0 to 9999 that selects a request's group. Keys hash evenly across all [`BUCKETS`].
 ///
-/// In the extensions of a request, it has priority over a [`StickyKey`] for the choice of the
-/// group. It is serialized as its number.
+/// If a request's extensions contain both a `Bucket` and a [`StickyKey`], the bucket selects the
+/// group. Serializes as a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(transparent)]
 pub struct Bucket(u16);
 
-/// The key or bucket of a call. Default: none.
+/// A request's sticky key and bucket. Both are unset by default.
 #[derive(Debug, Clone, Default)]
 pub struct Affinity {
-    /// The bucket in the request. It has priority over the key.
+    /// An explicit bucket, which takes precedence over the key's bucket.
     pub bucket: Option<Bucket>,
-    /// The key of the call.
+    /// The request's sticky key.
     pub key: Option<StickyKey>,
 }
 
 // === impl StickyKey ===
 
 impl StickyKey {
-    /// Creates a key from a copy of a name or of any other bytes. Any length is valid, including 0.
+    /// Creates a key by copying a string or byte slice of any length, including an empty one.
     pub fn new(key: impl AsRef<[u8]>) -> Self {
         Self {
             bytes: key.as_ref().into(),
         }
     }
 
-    /// Returns the bucket of the key: XXH3 (64 bits) of its bytes, modulo [`BUCKETS`]. It depends
-    /// only on the key, so it is the same on each path to a service.
+    /// Returns the key's bucket, which is its 64-bit XXH3 hash modulo [`BUCKETS`].
+    ///
+    /// The bucket depends only on the key, so every caller computes the same one.
     pub fn bucket(&self) -> Bucket {
         Bucket((self.hash() % u64::from(BUCKETS)) as u16)
     }
@@ -59,7 +62,7 @@ impl StickyKey {
     }
 }
 
-/// Omits the key: it may be the name of a person, which must not appear in logs.
+/// Redacts the key, which may contain personal data.
 impl fmt::Debug for StickyKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StickyKey").finish_non_exhaustive()
@@ -69,19 +72,20 @@ impl fmt::Debug for StickyKey {
 // === impl Bucket ===
 
 impl Bucket {
-    /// Creates the bucket with this number. Returns `None` unless it is below [`BUCKETS`].
+    /// Creates a bucket, or returns `None` if `number` isn't less than [`BUCKETS`].
     pub fn new(number: u16) -> Option<Self> {
         (number < BUCKETS).then_some(Self(number))
     }
 
-    /// Returns the number of the bucket, which is below [`BUCKETS`].
+    /// Returns the bucket number, which is less than [`BUCKETS`].
     pub fn number(self) -> u16 {
         self.0
     }
 
-    /// Reads the first value of [`BUCKET_HEADER`]. Returns `None` if it is missing, has anything
-    /// but ASCII digits, or is not below [`BUCKETS`]. With tonic:
-    /// `Bucket::from_headers(request.metadata().as_ref())`.
+    /// Parses the first [`BUCKET_HEADER`] value.
+    ///
+    /// Returns `None` if the header is missing, contains anything but ASCII digits or is out of
+    /// range. With tonic, use `Bucket::from_headers(request.metadata().as_ref())`.
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let digits = headers.get(BUCKET_HEADER)?.to_str().ok()?;
 
@@ -92,10 +96,11 @@ impl Bucket {
         Self::new(digits.parse().ok()?)
     }
 
-    /// Sets [`BUCKET_HEADER`] to the number of the bucket, and removes its earlier values.
+    /// Sets [`BUCKET_HEADER`] to this bucket, replacing any existing values.
     ///
     /// # Panics
-    /// As [`HeaderMap::insert`] does, if the map has reached its maximum size.
+    ///
+    /// Panics if the map is at its maximum size, like [`HeaderMap::insert`].
     pub fn write_to(self, headers: &mut HeaderMap) {
         headers.insert(BUCKET_HEADER, HeaderValue::from(self.0));
     }
@@ -104,8 +109,8 @@ impl Bucket {
 // === impl Affinity ===
 
 impl Affinity {
-    /// Reads the bucket and the key from the extensions of a request. Without a bucket there, it
-    /// reads the header.
+    /// Reads the bucket and key from a request's extensions, falling back to [`BUCKET_HEADER`] for
+    /// the bucket.
     pub fn from_request(request: &request::Parts) -> Self {
         let extensions: &Extensions = &request.extensions;
         let from_header = || Bucket::from_headers(&request.headers);
@@ -115,7 +120,7 @@ impl Affinity {
         }
     }
 
-    /// The bucket of the call, or the bucket of its key.
+    /// Returns the explicit bucket if there is one, or else the key's bucket.
     pub(crate) fn bucket(&self) -> Option<Bucket> {
         self.bucket
             .or_else(|| self.key.as_ref().map(StickyKey::bucket))

@@ -1,4 +1,4 @@
-//! The view of a service: groups, weights and instances at one revision.
+//! The client's representation of a service view.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,21 +6,20 @@ use std::sync::Arc;
 use crate::policy::Policy;
 use crate::rules::Rules;
 
-/// Groups, weights and instances of a service at one revision.
+/// A service's route, groups and instances at one revision.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct View {
     pub(crate) revision: u64,
-    /// The groups, sorted by name. Every group that has an instance, weight or a rule is included.
+    /// Sorted by name. Includes every group that has instances or weight, or is targeted by a rule.
     pub(crate) groups: Vec<Group>,
-    /// The balancing policy of the route.
     pub(crate) policy: Policy,
     pub(crate) rules: Rules,
-    /// The groups with weight, in the order in which they get the buckets of sticky calls.
+    /// The weighted groups, in the order that sticky buckets are assigned to them.
     pub(crate) bucket_order: Vec<Arc<str>>,
     /// The last revision at which an instance was removed because another process had registered
     /// its address.
     pub(crate) address_reuse: u64,
-    /// The group that a rollout judges.
+    /// The group under canary analysis, if a rollout is running.
     pub(crate) canary: Option<Arc<str>>,
 }
 
@@ -30,7 +29,7 @@ pub(crate) struct Group {
     pub(crate) state: GroupState,
     /// The weight in basis points.
     pub(crate) weight: u32,
-    /// The instances of the group, sorted by id.
+    /// Sorted by ID.
     pub(crate) instances: Vec<Instance>,
 }
 
@@ -46,7 +45,7 @@ pub(crate) enum GroupState {
     RolledBack,
     /// Being torn down.
     Retiring,
-    /// Has the instances of another region.
+    /// Imported from another region.
     Remote,
 }
 
@@ -56,38 +55,38 @@ pub(crate) struct Instance {
     /// `host:port`.
     pub(crate) address: Arc<str>,
     pub(crate) zone: Arc<str>,
-    /// The capacity relative to the other instances of the group. It is at least 1.
+    /// Capacity relative to the group's other instances. Always at least 1.
     pub(crate) capacity: u32,
     pub(crate) metadata: Arc<BTreeMap<String, String>>,
     pub(crate) status: InstanceStatus,
-    /// The identity that its certificate must prove. `None`: it serves plain text.
+    /// The identity expected in the instance's certificate, or `None` if it serves plaintext.
     pub(crate) tls_identity: Option<Arc<str>>,
 }
 
-/// Whether an instance takes calls.
+/// An instance's eligibility for traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InstanceStatus {
-    /// Takes no calls yet. Callers connect already.
+    /// Not receiving traffic yet, although callers connect in advance.
     Starting,
-    /// Takes calls.
+    /// Receives traffic.
     Ready,
-    /// Takes calls when no instance of its group is READY and connected.
+    /// Only used if its group is in panic mode or has no ready instance connected.
     Suspect,
-    /// Takes no new calls.
+    /// Receives no new requests.
     Draining,
-    /// The newest view dropped it, and it is still connected. Takes calls when no instance of its
-    /// group is READY and connected. The registry does not send this status; see
-    /// [`crate::balance::retained_endpoints`].
+    /// Missing from the latest view but still connected, and used like a suspect instance.
+    ///
+    /// The registry never sends this status. See [`crate::balance::retained_endpoints`].
     Retained,
 }
 
 impl View {
-    /// The instances of all groups.
+    /// Returns the instances in every group.
     pub(crate) fn instances(&self) -> impl Iterator<Item = &Instance> {
         self.groups.iter().flat_map(|group| &group.instances)
     }
 
-    /// Whether the group has instances, and all of them are draining.
+    /// Returns `true` if the group has instances and all of them are draining.
     pub(crate) fn is_drained(&self, name: &str) -> bool {
         let is_draining = |instance: &Instance| instance.status == InstanceStatus::Draining;
         let group = self.groups.iter().find(|group| &*group.name == name);

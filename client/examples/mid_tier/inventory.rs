@@ -1,4 +1,4 @@
-//! A tonic service that knows the available units of each item. One of its methods is a stream.
+//! A tonic service that reports stock levels, with one unary and one streaming method.
 //!
 //! `TRIMTAB_GROUP=v1 cargo run --example inventory [ADDRESS]`
 
@@ -48,7 +48,7 @@ impl Inventory for Warehouse {
 
     type WatchUnitsStream = BoxStream<'static, Result<WatchUnitsResponse, Status>>;
 
-    /// This stream has no end, so a stopping instance closes it after the grace period.
+    /// This stream never completes, so on shutdown it's closed when the grace period expires.
     async fn watch_units(
         &self,
         request: Request<WatchUnitsRequest>,

@@ -1,4 +1,4 @@
-//! An axum service that knows the price of each item.
+//! An axum service that returns item prices.
 //!
 //! `TRIMTAB_GROUP=v1 cargo run --example prices [ADDRESS]`
 

@@ -1,4 +1,4 @@
-//! The attempts of one call that are in flight.
+//! Tracks a request's in-flight attempts.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -25,15 +25,15 @@ struct Attempt {
     timeout: Option<Pin<Box<Sleep>>>,
 }
 
-/// The attempts of a call, in the order in which they started.
+/// A request's in-flight attempts, oldest first.
 #[derive(Default)]
 pub(crate) struct Attempts(Vec<Attempt>);
 
 pub(crate) enum Event {
-    /// The headers of a response arrived.
+    /// An attempt received its response headers.
     Response(InFlight, Response<Incoming>),
     Failure(InFlight, Failure),
-    /// The time given to [`Attempts::next`] was reached.
+    /// The timer passed to [`Attempts::next`] fired.
     Timer,
 }
 
@@ -44,7 +44,7 @@ impl Attempts {
         self.0.is_empty()
     }
 
-    /// Adds an attempt. `number` is its number within the call.
+    /// Starts tracking an attempt. `number` identifies it in traces.
     pub(crate) fn add(
         &mut self,
         number: usize,
@@ -52,7 +52,7 @@ impl Attempts {
         response: PendingResponse,
         timeout: Option<Duration>,
     ) {
-        // This outcome applies if the caller drops the call.
+        // This outcome stands if the application drops the request.
         in_flight.set_outcome(Outcome::Canceled);
 
         let endpoint = in_flight.endpoint();
@@ -65,8 +65,8 @@ impl Attempts {
             outcome = Empty,
         );
 
-        // Most calls have one attempt. `push` alone would allocate room for four, which is too
-        // large for the fast path of malloc.
+        // Most requests need one attempt, but `push` would allocate space for four, which is too
+        // large for malloc's fast path.
         self.0.reserve_exact(1);
         self.0.push(Attempt {
             in_flight,
@@ -76,7 +76,7 @@ impl Attempts {
         });
     }
 
-    /// Waits until an attempt ends, or until `timer`.
+    /// Waits until an attempt gets a response or fails, or `timer` fires.
     pub(crate) async fn next(&mut self, timer: Option<Instant>) -> Event {
         let Some(timer) = timer else {
             return poll_fn(|cx| self.poll(cx)).await;
@@ -127,11 +127,11 @@ impl Attempts {
         Poll::Pending
     }
 
-    /// Ends all attempts, because another attempt got its response.
+    /// Cancels the remaining attempts after `winner` gets its response.
     pub(crate) fn supersede(&mut self, winner: &InFlight) {
         for Attempt { mut in_flight, .. } in self.0.drain(..) {
             in_flight.call.is_retried = true;
-            // Only an attempt that began before the winner has shown that its endpoint is slower.
+            // An attempt only proves its endpoint slower if it started before the winner.
             let had_more_time = in_flight.context().started < winner.context().started;
             in_flight.end(if had_more_time {
                 Outcome::Superseded
@@ -141,8 +141,9 @@ impl Attempts {
         }
     }
 
-    /// Ends all attempts, because the deadline of the call was exceeded. Records a failure for the
-    /// endpoint of the oldest attempt, and returns that endpoint.
+    /// Cancels every attempt when the request's deadline expires.
+    ///
+    /// Only the oldest attempt counts as a failure, and its endpoint is returned.
     pub(crate) fn deadline_exceeded(&mut self) -> Option<Arc<Endpoint>> {
         let mut attempts = self.0.drain(..).map(|attempt| attempt.in_flight);
         let mut oldest = attempts.next()?;

@@ -1,6 +1,6 @@
-//! Decides from a response or an error how a call ended.
+//! Classifies HTTP and gRPC responses into outcomes.
 //!
-//! docs/reference/load-reports.md has the table of all statuses.
+//! See `docs/reference/load-reports.md` for the full table of statuses.
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use tonic::Code;
@@ -9,13 +9,12 @@ use trimtab_proto::requests::{self, Status};
 use crate::call::deadline::CallDeadline;
 use crate::endpoint::Outcome;
 
-/// The header or trailer that has the gRPC status.
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// Converts the gRPC status in headers or trailers.
+/// Reads the gRPC status from headers or trailers as a load report status.
 fn grpc_status(headers: &HeaderMap, limit: Option<CallDeadline>) -> Option<Status> {
     let status = match grpc_code(headers)? {
-        // Some servers, for example tonic's, return this code when the deadline is exceeded.
+        // Some servers, including tonic, return `CANCELLED` when the deadline expires.
         Code::Cancelled if limit.is_some_and(|limit| limit.has_expired()) => Status::TIMEOUT,
         code => Status::grpc(code as u16),
     };
@@ -32,16 +31,17 @@ fn classify_status(status: Status) -> Outcome {
     }
 }
 
-/// The gRPC status in trailers, or in the headers of a response without a body.
+/// Returns the gRPC code from trailers, or from the headers of a trailers-only response.
 pub(crate) fn grpc_code(headers: &HeaderMap) -> Option<Code> {
     headers
         .get(GRPC_STATUS)
         .map(|value| Code::from_bytes(value.as_bytes()))
 }
 
-/// Replaces CANCELLED by DEADLINE_EXCEEDED if the deadline was reached. Some servers, for example
-/// tonic's, end a call with CANCELLED when its deadline is exceeded. This can happen shortly before
-/// this process notices the deadline. gRPC defines DEADLINE_EXCEEDED for that.
+/// Rewrites `CANCELLED` to `DEADLINE_EXCEEDED` if the deadline has expired, as gRPC specifies.
+///
+/// Some servers, including tonic, report an expired deadline as `CANCELLED`, and their response can
+/// arrive just before our own timer fires.
 pub(crate) fn map_cancel_to_deadline_exceeded(
     headers: &mut HeaderMap,
     limit: Option<CallDeadline>,
@@ -57,20 +57,20 @@ pub(crate) fn map_cancel_to_deadline_exceeded(
     }
 }
 
-/// Whether a request or response uses gRPC. gRPC-Web does not count: its status is in the body.
+/// Returns `true` for a gRPC content type. Excludes gRPC-Web, which puts its status in the body.
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE);
     let rest = kind.and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
     rest.is_some_and(|rest| !rest.starts_with(b"-web"))
 }
 
-/// Returns the status in the head of a response, and the outcome if the head decides it.
+/// Returns a response's status, plus its outcome if the headers alone determine it.
 pub(crate) fn response_head(
     code: StatusCode,
     headers: &HeaderMap,
     limit: Option<CallDeadline>,
 ) -> (Status, Option<Outcome>) {
-    // An HTTP status of 5xx is a failure, whatever gRPC status comes with it.
+    // An HTTP 5xx is a failure regardless of any gRPC status.
     let grpc = if code.is_server_error() {
         None
     } else {
@@ -82,7 +82,7 @@ pub(crate) fn response_head(
     (status, is_final.then(|| classify_status(status)))
 }
 
-/// The status and the outcome of a complete response, if its `head` did not decide them.
+/// Classifies a completed response whose headers didn't determine the outcome.
 pub(crate) fn response_end(
     head: Status,
     trailers: Option<&HeaderMap>,
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn head_decides_the_outcome_of_errors() {
+    fn error_outcomes_are_determined_by_headers() {
         for (status, code, expected) in [
             (200, None, None),
             (304, None, None),

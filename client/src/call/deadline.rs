@@ -1,33 +1,32 @@
-//! The deadline of a call, and how it is sent to the endpoint.
+//! Request deadlines and their propagation through the `grpc-timeout` header.
 
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tokio::time::Instant;
 
-/// The header that has the remaining time of a call. HTTP has no standard one, so its requests get
-/// that of gRPC too.
+/// Carries a request's remaining time. Also used for plain HTTP, which has no standard equivalent.
 pub(super) const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// gRPC allows eight digits before the unit.
 const DIGITS_MAX: usize = 8;
 const AMOUNT_MAX: u128 = 99_999_999;
 
-/// The possible difference between the timers of this process and of an instance.
+/// Allowance for an instance's timer firing slightly before ours.
 const TIMER_TOLERANCE: Duration = Duration::from_millis(10);
 
-/// Replaces a deadline that is too late to be represented.
+/// Substitute for a timeout that would overflow `Instant`.
 const FAR_FUTURE: Duration = Duration::from_secs(60 * 60 * 24 * 365 * 30);
 
-/// The deadline of a call. Put it into the extensions of a request. If the request also
+/// A request extension that sets the request's deadline.
+///
+/// Use this to propagate an incoming request's deadline to your dependencies. If the request also
 /// has a [trusted](crate::BalancerBuilder::untrusted_requests) `grpc-timeout` header, the earlier
 /// deadline applies.
-///
-/// A service that calls other services can pass its own deadline on in this way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deadline(Instant);
 
-/// The time limit of one call.
+/// A request's effective timeout, and when it expires.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CallDeadline {
     pub(crate) after: Duration,
@@ -37,30 +36,31 @@ pub(crate) struct CallDeadline {
 // === impl Deadline ===
 
 impl Deadline {
-    /// Creates a deadline that is this time from now.
+    /// Creates a deadline that expires after `time`.
     pub fn after(time: Duration) -> Self {
         Self(later(Instant::now(), time))
     }
 
-    /// Returns the deadline of a received request, from its header `grpc-timeout`. Returns `None`
-    /// if the header is missing, or is not 1 to 8 digits and a unit.
+    /// Reads an incoming request's deadline from its `grpc-timeout` header.
     ///
-    /// Use it only for callers that you trust. A timeout counts as a failure of the instance, so a
-    /// visitor with tiny deadlines could get healthy instances ejected.
+    /// Returns `None` unless the header contains 1 to 8 digits followed by a unit.
+    ///
+    /// Only use this with trusted callers. Timeouts count as instance failures, so an end user who
+    /// sends tiny deadlines could get healthy instances ejected.
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         grpc_timeout(headers).map(Self::after)
     }
 
-    /// The remaining time. It is zero after the deadline.
+    /// Returns the time remaining, or zero if the deadline has passed.
     pub fn remaining(self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
 }
 
-// === impl Limit ===
+// === impl CallDeadline ===
 
 impl CallDeadline {
-    /// Returns the earliest of the header, the request's extension and the balancer's time limit.
+    /// Returns the earliest deadline set by the header, the extension or the balancer's timeout.
     pub(crate) fn earliest(
         headers: &HeaderMap,
         deadline: Option<&Deadline>,
@@ -81,12 +81,13 @@ impl CallDeadline {
         })
     }
 
-    /// Whether the deadline is reached, or may be reached by the clock of the instance.
+    /// Returns `true` if the deadline has passed, or is so close that the instance may think it
+    /// has.
     pub(crate) fn has_expired(&self) -> bool {
         self.end.saturating_duration_since(Instant::now()) <= TIMER_TOLERANCE
     }
 
-    /// Writes the remaining time into the headers of an attempt.
+    /// Sets an attempt's `grpc-timeout` header to the remaining time.
     pub(crate) fn write(&self, headers: &mut HeaderMap, now: Instant) {
         let remaining = self.end.saturating_duration_since(now);
         if let Ok(value) = HeaderValue::try_from(format_timeout(remaining)) {
@@ -99,7 +100,7 @@ fn later(now: Instant, time: Duration) -> Instant {
     now.checked_add(time).unwrap_or(now + FAR_FUTURE)
 }
 
-/// Formats a duration in the finest unit in which it fits.
+/// Formats a `grpc-timeout` value using the most precise unit that fits.
 fn format_timeout(remaining: Duration) -> String {
     let units = [
         (remaining.as_micros(), "u"),
@@ -144,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_are_read_as_grpc_writes_them() {
+    fn parses_grpc_timeout_header() {
         let read = |value| grpc_timeout(&headers(value));
         assert_eq!(read("250m"), Some(Duration::from_millis(250)));
         assert_eq!(
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn earliest_limit_counts_and_attempts_have_the_time_left() {
+    async fn earliest_deadline_wins_and_remaining_time_is_propagated() {
         let now = Instant::now();
         let hour = Deadline::after(Duration::from_secs(3_600));
         let propagated = |limit: &CallDeadline, now| {

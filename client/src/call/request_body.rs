@@ -1,4 +1,4 @@
-//! The body of a request, for one attempt or for several.
+//! Request bodies that can be replayed for retries when possible.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 use trimtab_client_core::load_report::Upload;
 
-/// The body of a request. A single message can be sent again. A stream of messages cannot.
+/// A request body. Single-frame bodies can be replayed, but streams can't.
 pub(crate) enum RequestBody {
     /// The whole body. `None` if it is empty.
     Buffered(Option<Bytes>),
@@ -33,14 +33,14 @@ struct TrackedBody {
 }
 
 impl RequestBody {
-    /// Polls the body once or twice, to find out whether it is complete.
+    /// Buffers the body if it's immediately available as a single frame, and streams it otherwise.
     pub(crate) fn new(mut body: Body, tracks_stalls: bool) -> Self {
         if body.is_end_stream() {
             return Self::Buffered(None);
         }
 
-        // A waker that does nothing is enough. A body that is not ready is polled again when it is
-        // sent, and that poll registers the real waker.
+        // A no-op waker is safe here, because a pending body is polled again with the real waker
+        // when it's sent.
         let mut context = Context::from_waker(Waker::noop());
         let mut poll = || Pin::new(&mut body).poll_frame(&mut context);
         let Poll::Ready(first) = poll() else {
@@ -57,7 +57,7 @@ impl RequestBody {
         match (first, second) {
             (Ok(frame), Poll::Ready(None)) => Self::Buffered(frame.into_data().ok()),
             (first, second) => {
-                // The body is a stream, so the frames that were read are put back in front of it.
+                // This is a stream, so prepend the frames that were already consumed.
                 let second = match second {
                     Poll::Ready(second) => second,
                     Poll::Pending => None,
@@ -84,7 +84,7 @@ impl RequestBody {
         }
     }
 
-    /// Returns the body for the next attempt. `None` if it was sent and cannot be sent again.
+    /// Returns the body for the next attempt, or `None` if it's a stream that was already sent.
     pub(crate) fn take(&mut self) -> Option<Body> {
         match self {
             Self::Buffered(None) => Some(Body::empty()),
@@ -93,14 +93,14 @@ impl RequestBody {
         }
     }
 
-    /// Stores a body that was not sent, for the next attempt.
+    /// Puts back an unsent body so that the next attempt can use it.
     pub(crate) fn restore(&mut self, unsent: Body) {
         if let Self::Stream { body, .. } = self {
             *body = Some(unsent);
         }
     }
 
-    /// Whether the body can be sent in another attempt.
+    /// Returns `true` if the body can be used for another attempt.
     pub(crate) fn is_available(&self) -> bool {
         !matches!(self, Self::Stream { body: None, .. })
     }
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn body_of_one_message_is_available_again() {
+    async fn single_frame_body_can_be_replayed() {
         for body in [frames(&["abc"]), Body::new(Full::new(Bytes::from("abc")))] {
             let mut body = RequestBody::new(body, true);
             for _ in 0..3 {

@@ -1,4 +1,4 @@
-//! The body of a response. The call ends when the body ends.
+//! A response body that enforces the deadline and records the request's outcome.
 
 use std::fmt;
 use std::future::Future;
@@ -22,21 +22,20 @@ use crate::error::Error;
 use crate::error::error_chain;
 use crate::service::ServiceChannel;
 
-/// The body of a response. The call counts as in flight until the body has ended or is dropped.
+/// A streaming response body. The request counts as in flight until this completes or is dropped.
 pub struct ResponseBody {
     inner: Incoming,
-    /// The call, while it is in flight. `None` when it has ended.
+    /// `None` once the outcome has been recorded.
     in_flight: Option<InFlight>,
-    /// Keeps the load reports running until the call has ended.
+    /// Keeps load reporting alive until the request completes.
     channel: Arc<ServiceChannel>,
-    /// The outcome that the response headers have decided.
+    /// The outcome, if the response headers already determined it.
     outcome: Option<Outcome>,
     /// Whether this is a gRPC response, which ends with a status in its trailers.
     is_grpc: bool,
     version: Version,
     limit: Option<CallDeadline>,
-    /// The timer for `limit`. It is created only when the caller must wait for the body, because
-    /// most bodies arrive with the headers.
+    /// Timer for `limit`. Created lazily, because most bodies arrive along with the headers.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
@@ -48,8 +47,8 @@ impl ResponseBody {
         mut in_flight: InFlight,
         limit: Option<CallDeadline>,
     ) -> Self {
-        // Many HTTP callers look only at the status, and drop the body. Such a call must count as a
-        // success, and not as cancelled.
+        // HTTP callers often check the status and drop the body, which should count as a success
+        // rather than a cancellation.
         let is_grpc = is_grpc(&head.headers);
         if !is_grpc {
             in_flight.set_outcome(Outcome::Success);
@@ -67,7 +66,7 @@ impl ResponseBody {
         }
     }
 
-    /// Sets the outcome from the response headers. The call stays in flight while a body follows.
+    /// Sets the outcome determined by the headers. The request stays in flight if a body follows.
     pub(crate) fn set_outcome(&mut self, outcome: Outcome) {
         self.outcome = Some(outcome);
         if self.inner.is_end_stream() {
@@ -77,26 +76,26 @@ impl ResponseBody {
         }
     }
 
-    /// Keeps the call in flight until `closed` returns. A WebSocket continues after its response.
+    /// Keeps the request in flight until `closed` resolves, for upgrades such as WebSockets.
     pub(crate) fn end_request_after(&mut self, closed: impl Future<Output = ()> + Send + 'static) {
         let in_flight = self.in_flight.take();
         let channel = Arc::clone(&self.channel);
         self.channel.runtime().spawn(async move {
             closed.await;
-            // The call must end before the last load report of the channel.
+            // Record the request before dropping the channel triggers the final load report.
             drop(in_flight);
             drop(channel);
         });
     }
 
-    /// Ends the call. The rest of the body can still be read.
+    /// Records the outcome. The rest of the body can still be read.
     fn end(&mut self, outcome: Outcome) {
         if let Some(in_flight) = self.in_flight.take() {
             in_flight.end(self.outcome.unwrap_or(outcome));
         }
     }
 
-    /// Ends the call with this status and outcome, unless the response headers have decided them.
+    /// Records this status and outcome, unless the headers already determined them.
     fn end_with(&mut self, status: requests::Status, outcome: Outcome) {
         if self.outcome.is_none()
             && let Some(in_flight) = &mut self.in_flight
@@ -106,7 +105,7 @@ impl ResponseBody {
         self.end(outcome);
     }
 
-    /// Ends the call with the status in its trailers.
+    /// Completes the request with the status from its trailers.
     fn on_trailers(&mut self, trailers: &mut HeaderMap) {
         strip_invalid_details(trailers);
         let Some(in_flight) = &mut self.in_flight else {
@@ -121,7 +120,7 @@ impl ResponseBody {
         self.end_with(status, outcome);
     }
 
-    /// Records a part of the body. Without gRPC, the call ends with the last part.
+    /// Records a data frame. For plain HTTP, the last frame completes the request.
     fn on_data(&mut self, data: &Bytes) {
         let Some(in_flight) = &mut self.in_flight else {
             return;
@@ -136,7 +135,7 @@ impl ResponseBody {
         }
     }
 
-    /// The address of the instance. Empty after the call has ended.
+    /// Returns the instance's address, or an empty string once the request has completed.
     fn address(&self) -> String {
         let endpoint = self.in_flight.as_ref().map(InFlight::endpoint);
         endpoint.map_or_else(String::new, |endpoint| {
@@ -144,8 +143,8 @@ impl ResponseBody {
         })
     }
 
-    /// Whether the deadline was exceeded. The process may still wait for the body, or the caller
-    /// may read more slowly than the data arrives.
+    /// Returns `true` if the deadline has expired, whether we're waiting for data or the
+    /// application is reading it too slowly.
     fn is_past_deadline(
         &mut self,
         polled: &Poll<Option<PolledFrame>>,
@@ -165,12 +164,12 @@ impl ResponseBody {
         }
     }
 
-    /// Ends the call. Returns the error for an exceeded deadline.
+    /// Records the outcome and returns a deadline error.
     fn end_with_timeout(&mut self, status: requests::Status, outcome: Outcome) -> Error {
         let address = self.address();
         let service = self.channel.service();
         let error = Error::DeadlineExceeded {
-            waiting_for: format!("the rest of the response of {service} at {address}"),
+            waiting_for: format!("the response body from {service} at {address}"),
             after: self
                 .limit
                 .take()
@@ -180,7 +179,7 @@ impl ResponseBody {
         error
     }
 
-    /// Ends the call. Returns the error for an incomplete response.
+    /// Records the outcome and returns an error for the truncated response.
     fn end_with_error(&mut self, outcome: Outcome, reason: String) -> Error {
         let broken = Error::Transport {
             service: self.channel.service().to_string(),
@@ -207,9 +206,10 @@ impl Body for ResponseBody {
 
         if this.is_past_deadline(&polled, cx) {
             let error = match polled {
-                // The instance has not sent the rest in time.
+                // The instance didn't finish the response in time.
                 Poll::Pending => this.end_with_timeout(requests::Status::TIMEOUT, Outcome::Failure),
-                // Data is there, so the instance is not blamed. The caller may read too slowly.
+                // Data is available, so the application may be the slow side. Don't blame the
+                // instance.
                 Poll::Ready(_) => {
                     this.end_with_timeout(requests::Status::STREAM_CLOSED, Outcome::Success)
                 }
@@ -233,8 +233,8 @@ impl Body for ResponseBody {
                 };
                 Some(Err(this.end_with_error(outcome, error_chain(&error))))
             }
-            // If the server breaks off without an error, hyper ends the body as if it were
-            // complete. With gRPC this can be noticed, because no status has ended the call.
+            // If the server aborts without an error, hyper ends the body normally. For gRPC, the
+            // missing status reveals the truncation.
             None if this.is_grpc && this.in_flight.is_some() && this.outcome.is_none() => {
                 let reason = "the response ended without a status".to_owned();
                 Some(Err(this.end_with_error(Outcome::Failure, reason)))

@@ -1,4 +1,4 @@
-//! How idempotent calls are retried.
+//! The retry policy and retry budget.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,13 +9,15 @@ use tower::retry::budget::{Budget, TpsBudget};
 
 use crate::call::classify::grpc_code;
 
-/// How idempotent calls are retried. Calls are marked as idempotent by
+/// Controls how idempotent requests are retried.
+///
+/// Mark requests as idempotent with
 /// [`BalancerBuilder::idempotent`](crate::BalancerBuilder::idempotent) or
 /// [`Idempotent`](crate::call::Idempotent).
 ///
-/// As in gRPC (proposal A6), a call is retried if its connection breaks or the instance answers
-/// with one of the [`codes`](Self::codes). After the headers of a response have arrived, there are
-/// no more retries. Each retry goes to another instance if possible.
+/// As in gRPC (proposal A6), a request is retried if its connection fails or the instance responds
+/// with one of the retryable [`codes`](Self::codes). Failures that occur after the response headers
+/// are never retried. Each retry goes to a different instance if possible.
 ///
 /// A balancer and its clones share one retry budget.
 #[derive(Debug, Clone)]
@@ -46,9 +48,10 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// The maximum number of attempts of a call, including the first and the hedges. The default is
-    /// 3; 0 and 1 mean no retries. Attempts that an instance has certainly not processed do not
-    /// count.
+    /// Sets the maximum attempts per request, including the first attempt and any hedges.
+    ///
+    /// Defaults to 3. Use 0 or 1 to disable retries. Attempts that an instance definitely didn't
+    /// process don't count toward the limit.
     #[must_use]
     pub fn max_attempts(self, max_attempts: usize) -> Self {
         Self {
@@ -57,9 +60,10 @@ impl RetryPolicy {
         }
     }
 
-    /// How many times to retry a GET, HEAD, OPTIONS or TRACE request that isn't marked idempotent,
-    /// if its connection breaks before the response. [`max_attempts`](Self::max_attempts) still
-    /// applies.
+    /// Sets how many times to retry a safe request whose connection fails before the response.
+    ///
+    /// This applies to GET, HEAD, OPTIONS and TRACE requests that aren't marked idempotent, and is
+    /// still subject to [`max_attempts`](Self::max_attempts).
     ///
     /// The default of 1 hides an instance crash from callers, but a request that causes a crash
     /// takes down two instances. Use 0 to match reqwest.
@@ -71,9 +75,10 @@ impl RetryPolicy {
         }
     }
 
-    /// The status codes to retry. The default is `UNAVAILABLE`, `INTERNAL`, `UNKNOWN` and
-    /// `DATA_LOSS`. Without gRPC, the HTTP status codes 502, 503 and 504 count as `UNAVAILABLE`,
-    /// and 500 counts as `INTERNAL`.
+    /// Sets the retryable status codes.
+    ///
+    /// Defaults to `UNAVAILABLE`, `INTERNAL`, `UNKNOWN` and `DATA_LOSS`. For plain HTTP, 502, 503
+    /// and 504 map to `UNAVAILABLE`, and 500 maps to `INTERNAL`.
     #[must_use]
     pub fn codes(self, codes: impl IntoIterator<Item = Code>) -> Self {
         Self {
@@ -82,8 +87,10 @@ impl RetryPolicy {
         }
     }
 
-    /// Ends an attempt that has no response after this time. Default: no limit. To keep the first
-    /// attempt, use [`hedge_after`](crate::BalancerBuilder::hedge_after).
+    /// Sets how long each attempt waits for a response before it's canceled. Unlimited by default.
+    ///
+    /// To start another attempt without canceling the first, use
+    /// [`hedge_after`](crate::BalancerBuilder::hedge_after).
     #[must_use]
     pub fn attempt_timeout(self, timeout: Duration) -> Self {
         Self {
@@ -92,8 +99,9 @@ impl RetryPolicy {
         }
     }
 
-    /// Limits retries and hedges to this percentage of all calls, plus this number per second. Both
-    /// are measured over the last 10 seconds. The default is 20 percent and 10 per second.
+    /// Limits retries and hedges to `percent` of all requests, plus `per_second` extra each second.
+    ///
+    /// The budget is measured over a 10-second window. Defaults to 20% plus 10 per second.
     #[must_use]
     pub fn budget(self, percent: u16, per_second: u16) -> Self {
         let ratio = f32::from(percent) / 100.0;
@@ -115,12 +123,12 @@ impl RetryPolicy {
         self.codes.contains(&code)
     }
 
-    /// Adds a call to the budget.
+    /// Credits the retry budget for a new request.
     pub(crate) fn deposit(&self) {
         self.budget.deposit();
     }
 
-    /// Takes one attempt from the budget. Returns whether the budget allows it.
+    /// Withdraws one retry from the budget, returning `false` if it's exhausted.
     pub(crate) fn withdraw(&self) -> bool {
         self.budget.withdraw()
     }

@@ -1,4 +1,4 @@
-//! Sends the request of a call to the chosen endpoint.
+//! Builds each attempt's request and sends it to the chosen endpoint.
 
 use std::sync::Arc;
 
@@ -11,8 +11,8 @@ use crate::endpoint::InFlight;
 use crate::endpoint::failure::PendingResponse;
 
 impl Call {
-    /// Sends the request. Returns `None` if the endpoint's address is not valid, or the body was
-    /// sent before.
+    /// Sends an attempt, or returns `None` if the address is invalid or the body was already
+    /// consumed.
     pub(super) fn send(&mut self, in_flight: &mut InFlight) -> Option<PendingResponse> {
         let uri = self.uri_at(in_flight)?;
         let mut request = Request::new(self.body.take()?);
@@ -20,7 +20,7 @@ impl Call {
         *request.method_mut() = self.head.method.clone();
         *request.version_mut() = self.head.version;
 
-        // The extensions are only for this crate. They are not copied.
+        // Copy the headers but not the extensions, which only this crate reads.
         let headers = request.headers_mut();
         headers.clone_from(&self.head.headers);
         let context = in_flight.context();

@@ -1,22 +1,22 @@
-//! Removes invalid `grpc-status-details-bin` from responses, because tonic panics on them.
+//! Strips malformed `grpc-status-details-bin` headers, which would make tonic panic.
 
 use http::{HeaderMap, HeaderName};
 use tonic::metadata::MetadataMap;
 
-/// The header with the details of a gRPC status, in base64.
+/// Carries base64-encoded gRPC status details.
 const DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
 
-/// Removes details that tonic cannot read. The status itself does not change.
+/// Removes status details that tonic can't decode, leaving the status itself intact.
 ///
-/// tonic 0.14 panics on unreadable details, in the task that waits for the response
-/// (grpc/grpc-rust, pull request 2618).
+/// tonic 0.14 would otherwise panic in the task awaiting the response (grpc/grpc-rust pull request
+/// 2618).
 pub(crate) fn strip_invalid_details(headers: &mut HeaderMap) {
     if headers.contains_key(&DETAILS) && !has_valid_details(headers) {
         headers.remove(&DETAILS);
     }
 }
 
-/// Whether tonic can read the details. It reads the first value.
+/// Returns `true` if the header's first value, the only one that tonic reads, is valid.
 fn has_valid_details(headers: &HeaderMap) -> bool {
     let mut details = HeaderMap::new();
     details.extend(headers.get(&DETAILS).cloned().map(|first| (DETAILS, first)));
@@ -29,7 +29,7 @@ fn has_valid_details(headers: &HeaderMap) -> bool {
 mod tests {
     use super::*;
 
-    /// Whether the details are kept.
+    /// Returns `true` if the details survive sanitizing.
     fn is_preserved(details: &[&str]) -> bool {
         let mut headers = HeaderMap::new();
         for one in details {

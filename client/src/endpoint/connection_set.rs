@@ -1,9 +1,8 @@
-//! The HTTP/2 connections to one endpoint, and how many calls they can take.
+//! Manages an endpoint's HTTP/2 connections and their stream capacity.
 //!
-//! A server limits the number of concurrent calls on one connection, usually to 100 or 200. hyper
-//! lets further calls wait. To send these calls to other endpoints, an endpoint whose connections
-//! are full is not picked. Another connection is then opened, up to a maximum number. Otherwise,
-//! long streams would block all other calls.
+//! Servers limit concurrent streams per connection, typically to 100 or 200, and hyper queues any
+//! excess. Long-lived streams could therefore block every other request. To avoid that, the picker
+//! skips an endpoint whose connections are full while another connection is opened, up to a limit.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -24,30 +23,30 @@ use crate::endpoint::failure::{Failure, PendingResponse};
 use crate::endpoint::http2::{Http2, Spawner};
 use crate::endpoint::open_connections::{ConnectionGuard, is_at_soft_limit};
 
-/// The maximum number of connections from one process to one endpoint that take calls.
+/// Maximum active connections per endpoint.
 const CONNECTIONS_MAX: usize = 8;
 
-/// While this process has too many connections: the maximum number of connections to one endpoint
-/// that only finish their calls. A server that limits the age of its connections rarely has more.
+/// Maximum retired connections per endpoint while the process is at its connection limit. Servers
+/// that enforce a maximum connection age rarely leave more than this.
 const RETIRED_MAX: usize = 2;
 
-/// An additional connection is closed after this many seconds without a call.
+/// Idle timeout for every connection except the first.
 const IDLE_SECONDS_MAX: u32 = 60;
 
-/// How often to read the number of streams that a server allows. hyper does not report when it
-/// changes. It is also read with each request.
+/// How often to poll the server's stream limit, since hyper doesn't signal changes. The limit is
+/// also checked on every request.
 const LIMIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The connections to one endpoint.
+/// The HTTP/2 connections to one endpoint.
 #[derive(Debug)]
 pub(crate) struct ConnectionSet {
     state: Mutex<State>,
-    /// Stores the number of free streams, for picks.
+    /// Where the free stream count is published for the picker.
     stats: Arc<EndpointStats>,
     /// Notified when the endpoint has no free stream, or no connection.
     exhausted: Notify,
-    /// Notified when the endpoint has a free stream again. All endpoints of a service share it.
-    /// Calls that found no free stream wait for it.
+    /// Wakes waiting requests when a saturated endpoint frees a stream. Shared by all of the
+    /// service's endpoints.
     stream_freed: Arc<Notify>,
 }
 
@@ -55,30 +54,29 @@ pub(crate) struct ConnectionSet {
 struct State {
     connections: Vec<Connection>,
     next_id: u64,
-    /// The reason why the last connection ended.
     last_close_reason: CloseReason,
     /// Whether a request was sent since the last [`ConnectionSet::take_was_used`].
     was_used: bool,
-    /// Whether a call began since the last [`ConnectionSet::tick`].
+    /// Whether a request has started since the last [`ConnectionSet::tick`].
     used_since_tick: bool,
 }
 
 #[derive(Debug)]
 struct Connection {
     id: u64,
-    /// Sends requests. `None` means that the connection is retired: it takes no more calls, and
-    /// ends with its last call.
+    /// `None` once the connection is retired, after which it accepts no new requests and closes
+    /// when the last one completes.
     sender: Option<SendRequest<Body>>,
     spawner: Spawner,
-    /// The number of calls in flight.
+    /// Number of in-flight requests.
     requests: u32,
-    /// The number of concurrent calls that the server allows.
+    /// The server's limit on concurrent streams.
     limit: u32,
     idle_seconds: u32,
     _guard: ConnectionGuard,
 }
 
-/// What an endpoint needs to take more calls.
+/// Whether the endpoint needs another connection, and why.
 enum Demand {
     /// There is a free stream, or another connection would not help or is not allowed.
     Nothing,
@@ -88,7 +86,7 @@ enum Demand {
     Connection(CloseReason),
 }
 
-/// One stream of a connection, for one call. Dropping it frees the stream.
+/// A reservation for one stream, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct StreamPermit {
     set: Arc<ConnectionSet>,
@@ -99,7 +97,6 @@ pub(crate) struct StreamPermit {
 // === impl ConnectionSet ===
 
 impl ConnectionSet {
-    /// Creates a set without a connection.
     pub(crate) fn new(stats: Arc<EndpointStats>, stream_freed: Arc<Notify>) -> Self {
         Self {
             state: Mutex::default(),
@@ -109,7 +106,7 @@ impl ConnectionSet {
         }
     }
 
-    /// Adds a connection, and passes requests on to it until it ends.
+    /// Adds a connection and spawns a task to drive it until it closes.
     pub(crate) fn add(self: &Arc<Self>, http2: Http2) {
         let Http2 {
             sender,
@@ -136,8 +133,8 @@ impl ConnectionSet {
             let ended = ended.await;
 
             set.retire(id, CloseReason::from_result(ended));
-            // Dropping `requests` returns the unsent requests to their calls, which try again. The
-            // connection is retired first, so that they do not pick it a second time.
+            // Dropping `requests` hands queued requests back to be retried. Retire the connection
+            // first, so that those retries can't pick it again.
             drop(requests);
         });
     }
@@ -168,7 +165,7 @@ impl ConnectionSet {
         });
     }
 
-    /// Sends no more calls to a connection. Calls in flight may continue.
+    /// Stops sending new requests on a connection. In-flight requests may still complete.
     fn retire(&self, id: u64, reason: CloseReason) {
         self.change(|state| {
             let mut connections = state.connections.iter_mut();
@@ -179,7 +176,7 @@ impl ConnectionSet {
         });
     }
 
-    /// Takes a stream for one call, from the first connection that has a free stream.
+    /// Reserves a stream on the first connection that has one free.
     pub(crate) fn acquire(self: &Arc<Self>) -> Option<StreamPermit> {
         let mut state = self.state();
         let connection = state
@@ -202,8 +199,10 @@ impl ConnectionSet {
         })
     }
 
-    /// Whether a request was sent since this was last called. It doesn't require a response,
-    /// because in a burst GOAWAY can overtake all of them.
+    /// Returns `true` if a request has been sent since the previous call.
+    ///
+    /// This counts requests rather than responses, because during a burst, GOAWAY can arrive before
+    /// any response.
     pub(crate) fn take_was_used(&self) -> bool {
         std::mem::take(&mut self.state().was_used)
     }
@@ -215,8 +214,10 @@ impl ConnectionSet {
         }
     }
 
-    /// Waits until the endpoint needs another connection. Returns the reason why the last
-    /// connection ended. Returns `None` if there are connections and all their streams are in use.
+    /// Waits until the endpoint needs another connection.
+    ///
+    /// Returns the close reason if the last connection was lost, or `None` if the existing
+    /// connections are merely full.
     pub(crate) async fn connection_needed(&self) -> Option<CloseReason> {
         loop {
             let demand = self.state().demand();
@@ -228,7 +229,7 @@ impl ConnectionSet {
         }
     }
 
-    /// Sends no more calls to any connection. Calls in flight continue.
+    /// Retires every connection, letting in-flight requests complete.
     pub(crate) fn close(&self) {
         self.change(|state| {
             for connection in &mut state.connections {
@@ -237,14 +238,14 @@ impl ConnectionSet {
         });
     }
 
-    /// Waits until the last call has ended. Call it after [`ConnectionSet::close`].
+    /// Waits for in-flight requests to complete after [`ConnectionSet::close`].
     pub(crate) async fn ended(&self) {
         while !self.state().connections.is_empty() {
             self.exhausted.notified().await;
         }
     }
 
-    /// Ends all connections at once, with the calls on them.
+    /// Closes every connection immediately, failing its in-flight requests.
     pub(crate) fn abort(&self, reason: CloseReason) {
         self.change(|state| {
             for connection in &mut state.connections {
@@ -255,8 +256,9 @@ impl ConnectionSet {
         });
     }
 
-    /// Closes additional connections that were idle for too long. Call it once a second. Returns
-    /// whether there were calls since the last time.
+    /// Closes extra connections that have been idle too long. Must be called once a second.
+    ///
+    /// Returns `true` if any request was in flight since the previous tick.
     pub(crate) fn tick(&self) -> bool {
         self.change(|state| {
             let has_requests = state
@@ -266,7 +268,7 @@ impl ConnectionSet {
 
             let connections = state.connections.iter_mut();
             let open = connections.filter(|connection| connection.sender.is_some());
-            // The first connection stays open, for the next call.
+            // Keep the first connection open even when idle.
             for connection in open.skip(1) {
                 connection.idle_seconds = match connection.requests {
                     0 => connection.idle_seconds + 1,
@@ -285,7 +287,7 @@ impl ConnectionSet {
         self.state.lock()
     }
 
-    /// Changes the state, removes retired connections without calls, and publishes the result.
+    /// Applies `change`, drops retired connections that have finished, and publishes the result.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
         let changed = change(&mut state);
@@ -296,7 +298,7 @@ impl ConnectionSet {
         changed
     }
 
-    /// Informs picks, waiting calls, and the task that opens connections.
+    /// Publishes the free stream count, waking blocked requests or the connection task as needed.
     fn publish(&self, state: &State) {
         let free = state
             .open()
@@ -324,16 +326,17 @@ impl ConnectionSet {
 }
 
 impl State {
-    /// The connections that take calls.
+    /// Returns the connections that haven't been retired.
     fn open(&self) -> impl Iterator<Item = &Connection> {
         self.connections
             .iter()
             .filter(|connection| connection.sender.is_some())
     }
 
-    /// Ends connections that take no more calls, with their last calls, except the newest
-    /// [`RETIRED_MAX`]. A server could otherwise use up the files of this process: it closes each
-    /// connection for new calls, and never answers the calls on it.
+    /// Aborts all but the newest [`RETIRED_MAX`] retired connections.
+    ///
+    /// Without this, a server could exhaust our file descriptors by sending GOAWAY on every
+    /// connection and never responding to its requests.
     fn abort_retired(&self) {
         let retired = self
             .connections
@@ -345,8 +348,8 @@ impl State {
     }
 
     fn demand(&self) -> Demand {
-        // A connection with a limit of 0 does not count as full. Its server would allow no stream
-        // on an additional connection either.
+        // A limit of 0 doesn't count as full, since the server wouldn't allow streams on a new
+        // connection either.
         let is_full = |connection: &Connection| connection.limit > 0 && connection.free() == 0;
         match self.open().count() {
             0 => Demand::Connection(self.last_close_reason.clone()),
@@ -359,7 +362,8 @@ impl State {
 }
 
 impl Connection {
-    /// The number of free streams. 0 while the server allows fewer calls than are in flight.
+    /// Returns the number of free streams, or 0 if the server lowered its limit below current
+    /// usage.
     fn free(&self) -> u32 {
         self.limit.saturating_sub(self.requests)
     }
@@ -368,7 +372,6 @@ impl Connection {
 // === impl StreamPermit ===
 
 impl StreamPermit {
-    /// Sends the request of the call.
     pub(crate) fn send(&mut self, request: Request<Body>) -> PendingResponse {
         let response = self.sender.try_send_request(request);
         Box::pin(response.map_err(|error| Failure::from_hyper(error, Version::HTTP_2)))
@@ -390,7 +393,7 @@ mod tests {
 
     use super::*;
 
-    /// Adds a connection without a peer, with this limit of streams. Returns its id.
+    /// Adds a dummy connection with the given stream limit and returns its ID.
     async fn connect(set: &Arc<ConnectionSet>, limit: usize) -> u64 {
         let (near, _far) = tokio::io::duplex(1024);
         let spawner = Spawner::default();
@@ -407,7 +410,7 @@ mod tests {
         (Arc::new(set), stats)
     }
 
-    /// The number of streams that can be acquired now.
+    /// Returns how many streams can currently be acquired.
     fn free(set: &Arc<ConnectionSet>) -> usize {
         let permits: Vec<_> = std::iter::from_fn(|| set.acquire()).collect();
         permits.len()
@@ -435,7 +438,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn full_connections_hide_no_free_stream_of_another() {
+    async fn overcommitted_connection_does_not_hide_other_free_streams() {
         let (set, stats) = set();
         let full = connect(&set, 3).await;
         let _streams: Vec<_> = (0..3).map(|_| set.acquire().unwrap()).collect();
@@ -446,7 +449,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn calls_of_an_ended_connection_free_no_stream_of_the_next() {
+    async fn retired_connection_does_not_release_streams_to_its_replacement() {
         let (set, stats) = set();
         let lost = connect(&set, 1).await;
         let call = set.acquire().unwrap();
@@ -458,7 +461,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn oldest_retired_connections_end_with_their_calls_when_files_run_out() {
+    async fn oldest_retired_connections_are_aborted_at_the_file_limit() {
         let (set, _) = set();
         let mut peers = Vec::new();
         for _ in 0..=RETIRED_MAX {
@@ -477,7 +480,7 @@ mod tests {
         first.read_to_end(&mut sent).await.unwrap();
         let (second, ..) = &mut peers[1];
         let ended = timeout(Duration::from_millis(10), second.read_to_end(&mut sent)).await;
-        assert!(ended.is_err(), "the connection is still open");
+        assert!(ended.is_err(), "the newer connection should stay open");
     }
 
     #[tokio::test]

@@ -145,7 +145,7 @@ impl Connector {
         Ok(http2::open(stream, keepalive, received_data).await?)
     }
 
-    /// Opens a new HTTP/2 connection, and returns whether the server sends nothing on it.
+    /// Probes with a new HTTP/2 connection, returning `true` if the server sends nothing on it.
     ///
     /// A refused or reset connection doesn't count, because a server that's shutting down may still
     /// complete its in-flight requests.
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn pause_of_this_process_leaves_the_server_most_of_its_time() {
+    async fn process_pause_does_not_exhaust_the_timeout() {
         let time = Duration::from_secs(2);
         let started = Instant::now();
         sleep_in_steps(time).await;
@@ -183,7 +183,7 @@ mod tests {
         tokio::task::yield_now().await;
         tokio::time::advance(Duration::from_secs(3_600)).await;
         tokio::task::yield_now().await;
-        assert!(!waiting.is_finished(), "the server had no time");
+        assert!(!waiting.is_finished(), "the pause used up the whole timeout");
         let started = Instant::now();
         waiting.await.unwrap();
         assert!(started.elapsed() >= time * 3 / 4, "{:?}", started.elapsed());

@@ -13,12 +13,12 @@ use crate::tls::HandshakeError;
 /// A connection couldn't be opened, so nothing was sent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectError {
-    #[error("the address is not host:port")]
+    #[error("invalid address: expected host:port")]
     InvalidAddress,
     /// DNS or TCP failed. hyper-util doesn't export the type.
     #[error("{}", error_chain(&**.0))]
     Tcp(BoxError),
-    #[error("no connection within {0:.1?}")]
+    #[error("connection timed out after {0:.1?}")]
     Timeout(Duration),
     #[error(transparent)]
     Tls(#[from] HandshakeError),
@@ -36,13 +36,13 @@ pub(crate) enum CloseReason {
     #[default]
     #[error("the instance closed the connection")]
     Closed,
-    #[error("the connection broke: {}", error_chain(&**.0))]
+    #[error("connection lost: {}", error_chain(&**.0))]
     Broken(Arc<hyper::Error>),
-    #[error("the instance needs TLS; set TRIMTAB_TLS or ClientBuilder::tls_dir")]
+    #[error("the instance requires TLS; set TRIMTAB_TLS or ClientBuilder::tls_dir")]
     TlsRequired,
-    #[error("the instance hangs: it responds to neither requests nor new connections")]
+    #[error("the instance is not responding to requests or new connections")]
     Hung,
-    #[error("a request could not connect to it")]
+    #[error("a request failed to connect to the instance")]
     Unreachable,
     #[error("too many removed instances still have requests in flight")]
     Evicted,

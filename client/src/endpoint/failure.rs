@@ -1,4 +1,4 @@
-//! Decides what an error of a connection means for the call on it.
+//! Classifies transport errors into attempt outcomes.
 
 use std::error::Error as _;
 use std::pin::Pin;
@@ -12,11 +12,11 @@ use trimtab_client_core::outcome::Outcome;
 
 use crate::error::error_chain;
 
-/// A request that was sent. Dropping it before the response arrives cancels it.
+/// A response future. Dropping it cancels the request.
 pub(crate) type PendingResponse =
     Pin<Box<dyn Future<Output = Result<Response<Incoming>, Failure>> + Send>>;
 
-/// The reason why an attempt has no response.
+/// Why an attempt failed without a response.
 pub(crate) struct Failure {
     pub(crate) outcome: Outcome,
     pub(crate) reason: String,
@@ -48,7 +48,7 @@ impl Failure {
     }
 }
 
-/// The outcome of a call that ended with this error.
+/// Returns the outcome for an attempt that failed with `error`.
 pub(crate) fn classify_error(error: &hyper::Error, version: Version) -> Outcome {
     let cause = error.source().and_then(|cause| cause.downcast_ref());
     let Some(cause): Option<&h2::Error> = cause else {
@@ -57,14 +57,15 @@ pub(crate) fn classify_error(error: &hyper::Error, version: Version) -> Outcome 
         } else if version == Version::HTTP_2 {
             Outcome::ConnectionLost
         } else {
-            // HTTP/1.1 can abort a call only by closing its connection, for example after a panic.
+            // An HTTP/1.1 server can only abort a request by closing its connection, for example
+            // after a panic.
             Outcome::Reset
         };
     };
 
     match cause.reason() {
-        // The server did not process this request (RFC 9113, section 8.7), or any request after an
-        // earlier stream (section 6.8).
+        // REFUSED_STREAM (RFC 9113, section 8.7) and a graceful GOAWAY (section 6.8) both guarantee
+        // that the server didn't process this request.
         Some(Reason::REFUSED_STREAM) if cause.is_reset() && cause.is_remote() => Outcome::NotSent,
         Some(Reason::NO_ERROR) if cause.is_go_away() && cause.is_remote() => Outcome::NotSent,
         Some(_) if cause.is_reset() => Outcome::Failure,

@@ -1,7 +1,7 @@
-//! The HTTP/1.1 connections to one endpoint.
+//! An HTTP/1.1 connection pool for one endpoint.
 //!
-//! Each connection carries one call at a time. They are opened when a call needs one, and not
-//! before: a server with a thread for each connection would wait for the first request.
+//! Each connection carries one request at a time. Connections are opened on demand, because an
+//! unused one would tie up a thread on a thread-per-connection server.
 
 use std::mem;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ use crate::endpoint::failure::Failure;
 use crate::endpoint::open_connections::{ConnectionGuard, is_at_hard_limit, is_at_soft_limit};
 use crate::tls::ClientStream;
 
-/// A connection is closed after this time without a call. Many servers and proxies do that after
-/// a minute, and a request that is sent just then fails.
+/// How long idle connections are kept. Many servers and proxies close them after a minute, so
+/// closing ours sooner avoids racing with them.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// The number of connections that each endpoint may have even when this process is at its limit.
@@ -36,12 +36,11 @@ const CONNECTIONS_RESERVED: usize = 8;
 /// accept queue, which often holds only 128.
 const CONNECTS_MAX: usize = 64;
 
-/// At the process's connection limit, a request checks this many times for room, at this interval,
-/// before it tries another endpoint.
+/// When the process is at its connection limit, a request polls for capacity this many times before
+/// trying another endpoint.
 const CAPACITY_CHECKS: u32 = 10;
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The connections to one endpoint.
 pub(crate) struct Pool {
     state: Mutex<State>,
     connects: Semaphore,
@@ -50,9 +49,9 @@ pub(crate) struct Pool {
 
 #[derive(Default)]
 struct State {
-    /// The connections without a call. The one that was used last is at the end.
+    /// Idle connections, with the most recently used last.
     idle: Vec<IdleConnection>,
-    /// The tasks that read and write. Dropping them closes their connections.
+    /// Connection I/O tasks. Dropping a task closes its connection.
     tasks: JoinSet<hyper::Result<()>>,
     /// When the last response arrived, on any connection.
     last_response_at: Option<Instant>,
@@ -61,7 +60,7 @@ struct State {
 
 struct IdleConnection {
     connection: Connection,
-    /// When the last call on the connection ended.
+    /// When the connection's last request completed.
     since: Instant,
 }
 
@@ -70,8 +69,10 @@ pub(crate) struct Connection {
     closed: SocketClosed,
 }
 
-/// Cancelled when the socket is closed. A response with the status 101 has it in its extensions,
-/// because that call lasts as long as its socket.
+/// A token that is canceled when the socket closes.
+///
+/// It's attached to 101 responses, because an upgraded request stays in flight for the life of its
+/// socket.
 #[derive(Clone)]
 pub(crate) struct SocketClosed(pub(crate) CancellationToken);
 
@@ -86,7 +87,7 @@ impl Default for Pool {
 }
 
 impl Pool {
-    /// Takes the idle connection that was used last.
+    /// Takes the most recently used idle connection.
     pub(crate) fn take_idle(&self) -> Option<Connection> {
         let mut state = self.state.lock();
         while let Some(IdleConnection { connection, .. }) = state.idle.pop() {
@@ -120,25 +121,27 @@ impl Pool {
         Err(ConnectError::FileLimit)
     }
 
-    /// Whether another connection may be opened. Without a limit, the calls to one frozen service
-    /// would use up the files of this process.
+    /// Returns `true` if another connection may be opened.
+    ///
+    /// Without this limit, requests to one hung service could exhaust the process's file
+    /// descriptors.
     fn has_capacity(&self) -> bool {
         !is_at_hard_limit() || self.state.lock().tasks.len() < CONNECTIONS_RESERVED
     }
 
-    /// Whether a response has arrived since this time.
+    /// Returns `true` if any response has arrived after `time`.
     pub(crate) fn has_responded_since(&self, time: Instant) -> bool {
         self.state.lock().last_response_at > Some(time)
     }
 
-    /// Starts HTTP on a new connection.
+    /// Sets up HTTP/1.1 on a newly connected stream.
     pub(crate) async fn open(
         &self,
         stream: ClientStream,
         guard: ConnectionGuard,
     ) -> Result<Connection, CloseReason> {
-        // After an upgrade, the socket outlives the task of the connection. So the socket itself
-        // owns the guards that signal its end and count it as open. The closure only holds them.
+        // An upgraded socket outlives its connection task, so the socket itself must own the drop
+        // guards. The closure exists only to hold them.
         let closed = CancellationToken::new();
         let guards = (closed.clone().drop_guard(), guard);
         let socket = InspectReader::new(stream, move |_| {
@@ -164,8 +167,8 @@ impl Pool {
         let mut response = match connection.sender.try_send_request(request).await {
             Ok(response) => response,
             Err(error) => {
-                // A NAT or a restart may have ended the older idle connections too, without a
-                // notice. The retry must not fail on one of them.
+                // A NAT timeout or server restart may have silently killed the other idle
+                // connections too. Discard them so that the retry doesn't use one.
                 self.state.lock().idle.clear();
                 return Err(Failure::from_hyper(error, Version::HTTP_11));
             }
@@ -196,7 +199,7 @@ impl Pool {
         }
     }
 
-    /// Closes the connections that are idle for too long. Never returns.
+    /// Periodically closes connections that have been idle too long. Never returns.
     pub(crate) async fn close_idle(&self) {
         const INTERVAL: Duration = Duration::from_secs(1);
         loop {
@@ -213,8 +216,11 @@ impl Pool {
         }
     }
 
-    /// Closes each connection after its call, and waits for that. Dropping the future ends the
-    /// calls at once.
+    /// Closes the pool and waits for in-flight requests to complete.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future aborts the remaining requests.
     pub(crate) async fn close(&self) {
         let mut tasks = {
             let mut state = self.state.lock();
@@ -226,7 +232,7 @@ impl Pool {
     }
 }
 
-/// Moves the host from the URI into the header `host` (RFC 9112, section 3.2.1).
+/// Moves the URI's authority into the `Host` header (RFC 9112, section 3.2.1).
 fn to_origin_form(request: &mut Request<Body>) {
     let uri = mem::take(request.uri_mut()).into_parts();
 

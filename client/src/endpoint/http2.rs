@@ -22,22 +22,22 @@ type Io = TokioIo<InspectReader<YieldingStream<ClientStream>, Box<dyn FnMut(&[u8
 /// An open connection.
 pub(crate) struct Http2 {
     pub(crate) sender: SendRequest<Body>,
-    /// Must be polled to send requests. It ends when the connection takes no more requests.
+    /// Must be polled to dispatch requests. Completes when the connection stops accepting them.
     pub(crate) requests: Connection<Io, Body, Spawner>,
     pub(crate) spawner: Spawner,
 }
 
-/// Spawns the tasks of one connection.
+/// A per-connection executor for hyper, which makes it possible to abort the connection.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Spawner {
-    /// The first task that hyper starts. It reads from the connection and writes to it.
+    /// The first task that hyper spawns, which performs the connection's I/O.
     transport: Arc<OnceLock<AbortHandle>>,
 }
 
-/// Opens a connection. Sets `received_data` to true at each read from the server.
+/// Performs the HTTP/2 handshake and waits for the server's first bytes.
 ///
-/// Returns when the server has sent data. The kernel accepts connections for a process that hangs,
-/// but an HTTP/2 server sends its SETTINGS at once.
+/// The kernel accepts connections even for a hung process, so only the server's SETTINGS frame
+/// proves that it's alive. `received_data` is set on every read from the connection.
 pub(crate) async fn open(
     stream: ClientStream,
     keepalive: Option<Duration>,
@@ -49,7 +49,7 @@ pub(crate) async fn open(
     let on_read = move |bytes: &[u8]| {
         if !bytes.is_empty() {
             received_data.store(true, Ordering::Relaxed);
-            // Fails if the attempt to connect was cancelled.
+            // Sending only fails if the connection attempt was canceled.
             first_read_tx
                 .take()
                 .map(|first_read_tx| first_read_tx.send(()));
@@ -60,14 +60,15 @@ pub(crate) async fn open(
 
     let spawner = Spawner::default();
     let mut builder = Builder::new(spawner.clone());
-    // Without calls in flight, hyper sends no pings.
+    // hyper only sends pings while requests are in flight.
     builder
         .timer(TokioTimer::new())
         .keep_alive_interval(keepalive);
     let (sender, mut requests) = builder.handshake(stream).await?;
 
     tokio::select! {
-        // A server that needs TLS sends SETTINGS too.
+        // Check for a closed connection first, because a server that rejects plaintext also sends
+        // SETTINGS.
         biased;
         ended = &mut requests => Err(CloseReason::from_result(ended)),
         Ok(()) = first_read_rx => Ok(Http2 { sender, requests, spawner }),
@@ -77,7 +78,7 @@ pub(crate) async fn open(
 // === impl Spawner ===
 
 impl Spawner {
-    /// Ends the connection at once, and the calls on it.
+    /// Closes the connection immediately, failing its in-flight requests.
     pub(crate) fn abort(&self) {
         if let Some(transport) = self.transport.get() {
             transport.abort();
@@ -90,8 +91,8 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     fn execute(&self, task: F) {
-        // hyper's type has room for a whole connection, also when the task is only for one request.
-        // `spawn` moves it several times.
+        // Box the future because `spawn` moves it several times, and hyper sizes it for a whole
+        // connection even when it only handles one request.
         let task = tokio::spawn(Box::pin(task));
         self.transport.get_or_init(|| task.abort_handle());
     }

@@ -1,5 +1,4 @@
-//! Counts the connections of this process to instances. Each needs a file descriptor, and the
-//! process has a limited number.
+//! Process-wide connection limits that guard against running out of file descriptors.
 
 use std::collections::VecDeque;
 use std::sync::LazyLock;
@@ -12,16 +11,18 @@ use crate::open_files::FILE_LIMIT;
 
 static OPEN: AtomicUsize = AtomicUsize::new(0);
 
-/// The number of connections above which endpoints get no additional ones: a quarter of [`FILE_LIMIT`].
-/// The other services and the callers of this process need files too.
+/// Soft limit on outgoing connections, above which endpoints get no extra ones.
+///
+/// Using a quarter of [`FILE_LIMIT`] leaves descriptors for other services and incoming
+/// connections.
 pub(crate) static CONNECTIONS_MAX: LazyLock<usize> = LazyLock::new(|| (*FILE_LIMIT / 4).max(1));
 
-/// Whether this process has so many connections that additional ones could use up its files.
+/// Returns `true` if outgoing connections use at least a quarter of the file descriptor limit.
 pub(crate) fn is_at_soft_limit() -> bool {
     OPEN.load(Ordering::Relaxed) >= *CONNECTIONS_MAX
 }
 
-/// Whether connections to instances use half of the files of this process.
+/// Returns `true` if outgoing connections use at least half of the file descriptor limit.
 pub(crate) fn is_at_hard_limit() -> bool {
     OPEN.load(Ordering::Relaxed) >= CONNECTIONS_MAX.saturating_mul(2)
 }
@@ -43,13 +44,14 @@ impl Drop for ConnectionGuard {
     }
 }
 
-/// The endpoints of a service that take no more calls, and wait for their last answers. A service
-/// could otherwise use up the files of its callers: it answers no call, and registers ever new
-/// addresses.
+/// Limits how many of a service's removed endpoints can still have requests in flight.
+///
+/// Without a limit, a service could exhaust its callers' file descriptors by continually
+/// registering new addresses and never responding.
 #[derive(Debug)]
 pub(crate) struct ClosedEndpoints {
     max: usize,
-    /// One sender for each endpoint, the oldest first. Some of these endpoints have ended already.
+    /// One sender per endpoint, oldest first. May include endpoints that have already finished.
     waiting: Mutex<VecDeque<oneshot::Sender<()>>>,
 }
 
@@ -59,8 +61,8 @@ impl ClosedEndpoints {
         Self { max, waiting }
     }
 
-    /// Adds an endpoint. The receiver returns when it must end its calls, because too many newer
-    /// endpoints wait.
+    /// Adds an endpoint. The receiver resolves if the endpoint is evicted and must abort its
+    /// requests.
     pub(crate) fn add(&self) -> oneshot::Receiver<()> {
         let mut waiting = self.waiting.lock();
         if waiting.len() >= self.max.min(waiting.capacity()) {
@@ -83,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn oldest_closed_endpoint_ends_only_when_too_many_still_wait() {
+    fn oldest_closed_endpoint_is_evicted_only_at_the_limit() {
         let closed = ClosedEndpoints::new(2);
         let mut oldest = closed.add();
         (0..10).for_each(|_| drop(closed.add()));

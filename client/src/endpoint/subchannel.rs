@@ -46,7 +46,7 @@ pub(crate) struct Subchannel {
     connects_without_response: AtomicU32,
     /// Notified when an HTTP/1.1 response arrives while the endpoint is reconnecting.
     responded: Notify,
-    /// The lock also serializes state changes. Picks read the state without it, from `stats`.
+    /// This lock also serializes state changes. The picker reads the state lock-free from `stats`.
     next_attempt: Mutex<NextAttempt>,
     /// Tells the task that the state or `next_attempt` has changed.
     wake: Notify,
@@ -62,7 +62,7 @@ enum NextAttempt {
 }
 
 impl Subchannel {
-    /// Starts connecting.
+    /// Creates a subchannel and starts connecting in the background.
     pub(crate) fn open(
         address: &Arc<str>,
         tls_identity: Option<&Arc<str>>,
@@ -101,7 +101,7 @@ impl Subchannel {
         subchannel
     }
 
-    /// The authority for requests, or `None` if the address is invalid.
+    /// Returns the authority for requests, or `None` if the address is invalid.
     pub(crate) fn authority(&self) -> Option<&Authority> {
         self.connector.authority.as_ref()
     }
@@ -214,7 +214,7 @@ impl Subchannel {
         }
     }
 
-    /// The caller must hold the `next_attempt` lock.
+    /// Publishes a state change. The `next_attempt` lock must be held.
     fn publish(&self, state: ConnectionState) {
         self.stats.set_state(state);
         self.context.changed.notify_one();

@@ -1,4 +1,4 @@
-//! A connection that lets other tasks run before each write, and between long reads.
+//! A stream wrapper that yields to the scheduler before each write and during long reads.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -6,19 +6,19 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Other tasks run after this number of received bytes.
+/// Bytes to read before yielding.
 ///
-/// HTTP/2 has no flow control for 1xx responses. They take 60 times their size in memory, until the
-/// task of the call drops them. Without this limit, an instance could use 120 MB of its caller on
-/// each connection.
+/// HTTP/2 flow control doesn't cover 1xx responses, which take up 60 times their wire size until
+/// the request's task discards them. Without yielding, an instance could consume 120 MB of its
+/// caller's memory per connection.
 const READ_BYTES_PER_TURN: usize = 32 << 10;
 
 pub(crate) struct YieldingStream<S> {
     stream: S,
-    /// Whether other tasks had a turn since the last write. hyper sends the headers and the message
-    /// of a request from two tasks. Without the turn, these are two writes.
+    /// Whether we've yielded since the last write. hyper sends a request's headers and body from
+    /// different tasks, and yielding lets them coalesce into one write.
     has_yielded: bool,
-    /// Received bytes since the last turn of other tasks.
+    /// Bytes read since the last yield.
     read_bytes: usize,
 }
 
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn server_that_sends_without_pause_is_read_in_turns() {
+    async fn continuous_reads_yield_periodically() {
         let sent = vec![7; 1 << 20];
         let (mut stream, mut received) = (YieldingStream::new(&sent[..]), Vec::new());
         assert!(stream.read_to_end(&mut received).now_or_never().is_none());

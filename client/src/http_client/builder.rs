@@ -1,4 +1,4 @@
-//! The settings of an HTTP client.
+//! HTTP client configuration.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::http_client::service::{HttpService, Settings};
 /// The same default as reqwest's.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Settings of an HTTP client. Created by [`Client::http`](crate::Client::http).
+/// Configures an HTTP client. Created by [`Client::http`](crate::Client::http).
 #[derive(Debug, Clone)]
 #[must_use = "call build_reqwest(), build_middleware() or build_service() to get the client"]
 pub struct HttpBuilder {
@@ -43,81 +43,91 @@ impl HttpBuilder {
         }
     }
 
-    /// The time limit of each request, with all its attempts and the body of its response. The
-    /// limit of a [`service`](Self::service) or of a request replaces it. Default: no limit.
+    /// Sets a timeout for each request, covering all attempts and the response body.
+    ///
+    /// There is none by default. A timeout on a [`service`](Self::service) or an individual request
+    /// overrides this one.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = Some(timeout);
         self
     }
 
-    /// Adds these headers to each request that does not have them.
+    /// Adds headers to every request that doesn't already set them.
     pub fn default_headers(mut self, headers: HeaderMap) -> Self {
         self.settings.headers.extend(headers);
         self
     }
 
-    /// Sends all requests by HTTP/2, which all instances must then speak. Upgrades need HTTP/1.1,
-    /// so this client refuses them.
+    /// Sends every request over HTTP/2, which all instances must support.
+    ///
+    /// Upgrade requests are then rejected, because they require HTTP/1.1.
     pub fn http2_prior_knowledge(mut self) -> Self {
         self.settings.uses_http2 = true;
         self
     }
 
-    /// How long data sent over HTTP/1.1 may go unacknowledged before Linux closes the connection.
-    /// The default is 30 seconds, as in reqwest.
+    /// Sets how long data sent over HTTP/1.1 may go unacknowledged before Linux closes the
+    /// connection. Defaults to 30 seconds, as in reqwest.
     ///
-    /// This detects a lost machine, but it also fails a large upload that the server hasn't started
+    /// This detects a dead host, but it also fails a large upload that the server hasn't started
     /// reading. Raise it, or pass `None`, if uploads can be queued for longer.
     pub fn tcp_user_timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
         self.settings.tcp_user_timeout = timeout.into();
         self
     }
 
-    /// Whether to follow up to 10 redirects within a service, which is the default. A redirect to
-    /// another host is then an error. The tower service never follows redirects.
+    /// Sets whether to follow up to 10 redirects within a service. Enabled by default.
+    ///
+    /// When enabled, a redirect to another host is an error. The tower service never follows
+    /// redirects.
     #[cfg(feature = "reqwest")]
     pub fn follow_redirects(mut self, follow: bool) -> Self {
         self.follows_redirects = follow;
         self
     }
 
-    /// Uses these settings for one service, as in
-    /// `.service(client.service("prices").idempotent(true))`.
+    /// Configures one service, as in `.service(client.service("prices").idempotent(true))`.
     ///
-    /// The client watches this service from its start, and other services from their first
-    /// request. So name a service that you rarely call: its first request then also works while
-    /// the registry is unavailable.
+    /// Services listed here are watched as soon as the client is built, rather than on first use.
+    /// List the ones that you rarely call, so that their first request works even during a registry
+    /// outage.
     pub fn service(mut self, service: BalancerBuilder) -> Self {
         self.services.push(service);
         self
     }
 
-    /// Returns a tower service, for users of hyper and for proxies.
+    /// Builds a tower service, for use with hyper or in a proxy.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: a [`service`](Self::service) is named twice, or its name or one of its
-    /// settings is not valid.
+    ///
+    /// Returns [`Error::Invalid`] if a [`service`](Self::service) is configured twice, or has an
+    /// invalid name or setting.
     pub fn build_service(self) -> Result<HttpService, Error> {
         HttpService::new(self.settings, &self.services)
     }
 
-    /// Returns a middleware for your own `reqwest-middleware` stack.
+    /// Builds a middleware for your own `reqwest-middleware` stack.
     ///
     /// # Errors
-    /// As [`build_service`](Self::build_service).
+    ///
+    /// See [`build_service`](Self::build_service).
     #[cfg(feature = "reqwest")]
     pub fn build_middleware(self) -> Result<HttpMiddleware, Error> {
         HttpMiddleware::new(self.settings, &self.services, self.follows_redirects)
     }
 
-    /// Returns a default reqwest client with an [`HttpMiddleware`]. This builder's settings only
-    /// apply to Trimtab services, so its default headers never reach other hosts.
+    /// Builds a default reqwest client with an [`HttpMiddleware`].
+    ///
+    /// This builder's settings only apply to Trimtab services, so its default headers never reach
+    /// other hosts.
     ///
     /// # Errors
-    /// As [`build_service`](Self::build_service), and as reqwest's `ClientBuilder::build`.
+    ///
+    /// See [`build_service`](Self::build_service) and reqwest's `ClientBuilder::build`.
     ///
     /// # Panics
-    /// As reqwest does with its feature `rustls-no-provider`, if no provider is installed yet.
+    ///
+    /// Panics if reqwest uses its `rustls-no-provider` feature and no crypto provider is installed.
     #[cfg(feature = "reqwest")]
     pub fn build_reqwest(self) -> Result<ClientWithMiddleware, Error> {
         let other_hosts = reqwest::Client::builder().build()?;

@@ -170,6 +170,8 @@ fn to_body_error(error: Error) -> BoxError {
     }
 }
 
+/// Converts a timeout into a `reqwest::Error`, so that `is_timeout` recognizes it.
+///
 /// `is_timeout` is always false for a middleware error, which would silently break existing error
 /// handling. `reqwest::Error` has no public constructor, so we get one by reading a failing body.
 async fn to_reqwest_timeout(error: Error) -> reqwest_middleware::Error {

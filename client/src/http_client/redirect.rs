@@ -11,8 +11,10 @@ use crate::error::Error;
 /// The same limit as reqwest's.
 const REDIRECTS_MAX: usize = 10;
 
+/// A redirect policy that stays within one service.
+///
 /// A redirect to another host is an error. Following it could leak credentials, and returning it
-/// would pass `error_for_status` although the request was never processed.
+/// would pass `error_for_status` even though the request was never processed.
 #[derive(Clone)]
 pub(super) struct SameServicePolicy {
     is_enabled: bool,

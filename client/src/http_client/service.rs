@@ -1,4 +1,4 @@
-//! The tower service that turns an HTTP request into a call of the service in its URL.
+//! A tower service that routes each HTTP request to the service named in its URL.
 
 use std::collections::HashMap;
 use std::future::ready;
@@ -25,18 +25,18 @@ use crate::error::Error;
 use crate::propagation::copy_missing;
 use crate::service::ServiceChannel;
 
-/// The host of a service is its name with this suffix, as in Trimtab's DNS.
+/// Hostname suffix for services. Matches Trimtab's DNS interface.
 const SUFFIX: &str = ".trimtab";
 
-/// Sends requests for `http://SERVICE.trimtab/…` to instances of that service. Cheap to clone.
+/// Sends requests for `http://SERVICE.trimtab/…` to that service's instances. Cheap to clone.
 ///
-/// Any other URL is an [`Error::Invalid`]. The settings of the client decide the version of HTTP,
-/// so a proxy can pass on the requests that it receives. The service is always ready, and follows
-/// no redirects.
+/// Any other URL fails with [`Error::Invalid`]. The HTTP version comes from the client's settings
+/// rather than the request, so a proxy can forward incoming requests as they are. This service is
+/// always ready and doesn't follow redirects.
 ///
-/// A request can have a [`Deadline`](crate::Deadline), [`Idempotent`](crate::Idempotent) and a
-/// [`StickyKey`](crate::sticky::StickyKey) in its extensions. Its response has a
-/// [`PickInfo`](crate::PickInfo).
+/// Requests support the [`Deadline`](crate::Deadline), [`Idempotent`](crate::Idempotent) and
+/// [`StickyKey`](crate::sticky::StickyKey) extensions. Responses include a
+/// [`PickInfo`](crate::PickInfo) extension.
 #[derive(Debug, Clone)]
 pub struct HttpService {
     shared: Arc<Shared>,
@@ -45,11 +45,11 @@ pub struct HttpService {
 #[derive(Debug)]
 struct Shared {
     settings: Settings,
-    /// The targets by the name of their service. A client watches at most 1,024 services.
+    /// Keyed by service name, and bounded by the client's limit of 1,024 watched services.
     targets: RwLock<HashMap<String, Target>>,
 }
 
-/// What applies to the requests for all services.
+/// Settings shared by all services.
 #[derive(Debug, Clone)]
 pub(super) struct Settings {
     pub(super) client: Arc<ClientInner>,
@@ -59,7 +59,7 @@ pub(super) struct Settings {
     pub(super) tcp_user_timeout: Option<Duration>,
 }
 
-/// A service, with the settings of its calls.
+/// A service's channel and request options.
 #[derive(Debug, Clone)]
 struct Target {
     channel: Arc<ServiceChannel>,
@@ -78,7 +78,8 @@ impl HttpService {
             let target = settings.target(builder)?;
             if targets.insert(name.clone(), target).is_some() {
                 return Err(Error::invalid(format!(
-                    "HttpBuilder::service names {name} twice; give all its settings at once"
+                    "service {name} is configured twice; combine its settings in one \
+                     HttpBuilder::service call"
                 )));
             }
         }
@@ -89,7 +90,7 @@ impl HttpService {
         })
     }
 
-    /// Starts a call. `timeout` replaces the time limit of the service.
+    /// Sends a request. If set, `timeout` overrides the service's timeout.
     pub(super) fn send(
         &self,
         mut request: Request<Body>,
@@ -110,13 +111,13 @@ impl HttpService {
         }
     }
 
-    /// The time limit of requests for this URL.
+    /// Returns the timeout for the service in `uri`.
     #[cfg(feature = "reqwest")]
     pub(super) fn timeout(&self, uri: &Uri) -> Result<Option<Duration>, Error> {
         Ok(self.target(uri)?.options.timeout)
     }
 
-    /// The version of HTTP that all requests use.
+    /// Returns the HTTP version used for all requests.
     pub(super) fn version(&self) -> Version {
         if self.shared.settings.uses_http2 {
             Version::HTTP_2
@@ -125,12 +126,12 @@ impl HttpService {
         }
     }
 
-    /// Sets the version and the headers of a request.
+    /// Applies the client's HTTP version and default headers to a request.
     fn prepare(&self, request: &mut Request<Body>) -> Result<(), Error> {
         let settings = &self.shared.settings;
         if settings.uses_http2 && request.headers().contains_key(UPGRADE) {
             return Err(Error::invalid(
-                "an upgrade needs HTTP/1.1; use a client without http2_prior_knowledge",
+                "upgrade requests require HTTP/1.1; use a client without http2_prior_knowledge",
             ));
         }
         *request.version_mut() = self.version();
@@ -141,9 +142,8 @@ impl HttpService {
             request.headers_mut(),
         );
 
-        // A call reads the start of the body to see whether it can be sent twice. After that,
-        // hyper no longer knows its length and would send it in chunks, which some servers refuse.
-        // So the length is put into the header now.
+        // Set `Content-Length` now, because checking whether the body is replayable loses its size
+        // hint. hyper would then use chunked encoding, which some servers reject.
         if let Some(length @ 1..) = request.body().size_hint().exact() {
             request
                 .headers_mut()
@@ -153,7 +153,7 @@ impl HttpService {
         Ok(())
     }
 
-    /// Returns the service of a URL, and starts to watch it at its first request.
+    /// Returns the target for a URL, starting a watch on first use.
     fn target(&self, uri: &Uri) -> Result<Target, Error> {
         let Shared { settings, targets } = &*self.shared;
         let name = service_name(uri)?;
@@ -193,7 +193,7 @@ impl Settings {
             builder.http2_channel()?
         } else if builder.keepalive.is_some() {
             return Err(Error::invalid(format!(
-                "keepalive_time of {} needs HTTP/2; remove it, or set http2_prior_knowledge",
+                "keepalive_time for {} requires HTTP/2; remove it, or set http2_prior_knowledge",
                 builder.service
             )));
         } else {
@@ -211,32 +211,33 @@ impl Settings {
     }
 }
 
-/// Returns the service that a lowercase host names, if any.
+/// Extracts the service name from a lowercase `SERVICE.trimtab` host.
 pub(super) fn service_from_host(host: &str) -> Option<&str> {
     host.trim_end_matches('.').strip_suffix(SUFFIX)
 }
 
-/// Returns the service of a URL, in lower case. The errors name only the host, because the rest of
-/// a URL can contain a secret.
+/// Returns the lowercase service name from a URL.
+///
+/// Errors include only the host, because the rest of the URL may contain secrets.
 fn service_name(uri: &Uri) -> Result<String, Error> {
     let mut host = uri.host().unwrap_or_default().to_ascii_lowercase();
     let length = service_from_host(&host).map_or(0, str::len);
 
     let problem = if length == 0 {
-        "it is no service; write http://SERVICE.trimtab/, and use another client for other hosts"
+        "not a Trimtab service; use http://SERVICE.trimtab/, or another client for other hosts"
     } else if uri.scheme() != Some(&Scheme::HTTP) {
-        "write http://, also for a WebSocket or TLS. The registry decides about TLS, and \
-         BalancerBuilder::identity can require it"
+        "the scheme must be http://, even for WebSockets and TLS; TLS is used automatically for \
+         instances that serve it, or can be required with BalancerBuilder::identity"
     } else if uri
         .authority()
         .is_some_and(|authority| authority.as_str().len() > host.len())
     {
-        "the URL has a port or a user; remove it, because each instance has registered its port"
+        "the URL must not include a port or user; each instance's port comes from the registry"
     } else {
         host.truncate(length);
         return Ok(host);
     };
     Err(Error::invalid(format!(
-        "cannot call the host {host:?}: {problem}"
+        "invalid URL for host {host:?}: {problem}"
     )))
 }

@@ -1,4 +1,4 @@
-//! Lets `axum::serve` take the connections of an instance.
+//! Lets `axum::serve` accept an instance's connections.
 
 use std::future::poll_fn;
 use std::io;

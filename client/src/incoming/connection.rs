@@ -1,4 +1,4 @@
-//! One connection from a caller, which the instance can end at any time.
+//! An accepted connection that the instance can abort at any time.
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -20,13 +20,13 @@ use crate::tls::{self, ServerStream};
 pub struct IncomingConnection {
     stream: ServerStream,
     caller: Caller,
-    /// Set for a caller without TLS at an instance with TLS: whether that is still allowed.
+    /// For a plaintext connection to a TLS instance, tracks whether plaintext is still allowed.
     pub(super) allow_plaintext: Option<Arc<AtomicBool>>,
     state: Arc<State>,
     _monitor: AbortOnDropHandle<()>,
 }
 
-/// A WebSocket is often read by one task and written by another, so each has its waker.
+/// Has separate wakers because a WebSocket is often read and written by different tasks.
 #[derive(Default)]
 struct State {
     is_ended: AtomicBool,
@@ -50,13 +50,13 @@ pub struct Caller {
 // === impl Caller ===
 
 impl Caller {
-    /// The address of the caller.
+    /// Returns the caller's socket address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The identity that the caller has proven, such as `spiffe://trimtab/service/cart`. `None`:
-    /// the connection has no TLS.
+    /// Returns the caller's authenticated identity, such as `spiffe://trimtab/service/cart`, or
+    /// `None` on a plaintext connection.
     pub fn identity(&self) -> Option<&str> {
         self.identity.as_deref()
     }
@@ -65,8 +65,9 @@ impl Caller {
 // === impl IncomingConnection ===
 
 impl IncomingConnection {
-    /// Creates a connection whose reads and writes fail after `end` has returned. `open` counts it
-    /// until then, or until it is dropped.
+    /// Wraps a stream so that reads and writes fail once `end` resolves.
+    ///
+    /// `open` tracks the connection until it's aborted or dropped.
     pub(super) fn new(
         stream: ServerStream,
         caller: Caller,
@@ -91,17 +92,18 @@ impl IncomingConnection {
         }
     }
 
-    /// The caller at the other end.
+    /// Returns the caller at the other end of the connection.
     pub fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// The socket, for example to set further options.
+    /// Returns the underlying socket, for example to set additional options.
     pub fn socket(&self) -> &TcpStream {
         tls::socket(&self.stream)
     }
 
-    /// Fails if the instance has ended the connection. Otherwise it wakes the task at that time.
+    /// Fails if the connection has been aborted, and registers the task to be woken on a later
+    /// abort.
     fn check(&self, waker: &AtomicWaker, cx: &Context<'_>) -> io::Result<()> {
         waker.register(cx.waker());
 
@@ -110,7 +112,7 @@ impl IncomingConnection {
             .as_ref()
             .is_some_and(|allowed| !allowed.load(Ordering::Relaxed));
         if needs_tls || self.state.is_ended.load(Ordering::Acquire) {
-            let reason = "the instance stops, or no longer accepts this caller";
+            let reason = "the instance is shutting down or no longer accepts this caller";
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
         }
         Ok(())

@@ -24,11 +24,11 @@ use crate::incoming::open_connections::OpenConnections;
 use crate::open_files::{FILE_LIMIT, is_exhausted};
 use crate::tls::{self, Credentials};
 
-/// The time limit of a handshake, as in gRPC clients. A JVM that has just started needs seconds.
+/// TLS handshake timeout, matching gRPC clients. A cold JVM can take several seconds.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The maximum number of unfinished handshakes. They also use at most an eighth of the open files.
-/// At the limit, new connections wait in the kernel's accept queue.
+/// Maximum concurrent handshakes, further capped at an eighth of the file descriptor limit.
+/// Additional connections wait in the kernel's accept queue.
 const HANDSHAKES_MAX: usize = 256;
 
 /// At the limit, a handshake this old is evicted. Anyone can start a handshake, so stalled ones
@@ -40,24 +40,26 @@ const EVICT_AFTER: Duration = Duration::from_secs(2);
 const FLOOD_PERIOD: Duration = Duration::from_secs(10);
 const FLOOD_EVICT_AFTER: Duration = Duration::from_millis(100);
 
-/// The pause after an error of the listener. There may be no file descriptors.
+/// Delay after an accept error, such as running out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// The minimum time between two warnings about refused callers.
+/// Minimum interval between warnings about rejected connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The idle time before a TCP keepalive probe, and the time between probes, as in Go's servers.
-/// Without them, the connections of a lost machine stay open for ever.
+/// TCP keepalive idle time and probe interval, matching Go's servers. Without keepalives,
+/// connections from a dead host would stay open forever.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// The connections of an [`Instance`](crate::Instance). Pass it to tonic's
-/// `serve_with_incoming_shutdown`, or with the feature `axum` to `axum::serve`.
+/// A stream of connections to an [`Instance`](crate::Instance).
 ///
-/// Each connection has `TCP_NODELAY` and TCP keepalive. The stream never ends and never fails: it
-/// logs an error of the listener, and tries again.
+/// Pass it to tonic's `serve_with_incoming_shutdown`, or to `axum::serve` with the `axum` feature
+/// enabled.
+///
+/// Connections have `TCP_NODELAY` and TCP keepalive enabled. The stream never ends or fails,
+/// because accept errors are logged and retried.
 pub struct Incoming {
     pub(super) listener: TcpListener,
-    /// `None`: connections have no TLS.
+    /// `None` when serving plaintext.
     tls: Option<ServerTls>,
     connections: Connections,
     handshakes: JoinSet<io::Result<SecuredConnection>>,
@@ -66,11 +68,11 @@ pub struct Incoming {
     /// Wakes the listener when the oldest handshake can be evicted.
     eviction: Option<Pin<Box<Sleep>>>,
     flood_until: Instant,
-    /// The open connections of each identity, to limit the files that callers use.
+    /// Tracks connections per identity, so that no caller can exhaust our file descriptors.
     by_identity: OpenConnections,
-    /// The end of the [`ACCEPT_BACKOFF`] after the last attempt to accept, if that has failed.
+    /// The [`ACCEPT_BACKOFF`] timer, if the last accept failed.
     backoff: Option<Pin<Box<Sleep>>>,
-    /// Before this time, a refused caller is logged only at the debug level.
+    /// Rejected connections are logged at debug level until this time.
     next_warning: Instant,
 }
 
@@ -78,19 +80,19 @@ pub struct Incoming {
 #[derive(Clone)]
 pub(crate) struct ServerTls {
     pub(crate) credentials: Credentials,
-    /// Whether the replicas accept clients without TLS. The instance then does the same.
+    /// Whether the registry accepts plaintext clients, in which case the instance does too.
     pub(crate) allow_plaintext: Arc<AtomicBool>,
-    /// `None`: all callers with a valid certificate are allowed.
+    /// Identity filter. If `None`, any caller with a valid certificate is allowed.
     pub(crate) allow: Option<AllowCaller>,
 }
 
 pub(crate) type AllowCaller = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
-/// All connections of an instance, also the upgraded ones, which its server no longer knows.
+/// Tracks all of an instance's connections, including upgraded ones that its server has handed off.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Connections {
     pub(crate) open: TaskTracker,
-    /// Ends all connections, with their calls.
+    /// Aborts every connection, along with its in-flight requests.
     pub(crate) abort: CancellationToken,
 }
 
@@ -127,7 +129,7 @@ impl Incoming {
             && let Poll::Ready((socket, address)) = self.poll_socket(cx)
         {
             if let Err(error) = set_options(&socket) {
-                tracing::debug!(%error, %address, "cannot set the options of a connection");
+                tracing::debug!(%error, %address, "failed to set socket options");
             }
             match self.tls.clone() {
                 Some(tls) => self.start_handshake(socket, address, tls),
@@ -151,25 +153,25 @@ impl Incoming {
                     }
                 }
                 Ok(Err(error)) => self.log_rejection(&error),
-                Err(error) => tracing::debug!(%error, "handshake stopped"),
+                Err(error) => tracing::debug!(%error, "TLS handshake aborted"),
             }
         }
 
-        // No handshake is under way. The next socket wakes this task.
+        // No handshakes are in progress, so the next incoming connection will wake this task.
         Poll::Pending
     }
 
-    /// Warns at most once a minute, because any process can cause a refusal.
+    /// Logs a rejected connection, warning at most once a minute since anyone can trigger one.
     fn log_rejection(&mut self, error: &io::Error) {
-        // A TCP health check connects, and closes the connection at once.
+        // TCP health checks connect and immediately disconnect.
         let is_health_check = matches!(
             error.kind(),
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
         );
         if is_health_check || Instant::now() < self.next_warning {
-            tracing::debug!(%error, "a caller was refused");
+            tracing::debug!(%error, "rejected an incoming connection");
         } else {
-            tracing::warn!(%error, "a caller was refused");
+            tracing::warn!(%error, "rejected an incoming connection");
             self.next_warning = Instant::now() + WARNING_INTERVAL;
         }
     }
@@ -189,7 +191,7 @@ impl Incoming {
             };
 
             if self.backoff.is_none() {
-                tracing::warn!(%error, "cannot accept connections, trying again");
+                tracing::warn!(%error, "failed to accept a connection; retrying");
             }
             if is_exhausted(&error) {
                 self.by_identity.free_files(*FILE_LIMIT / 8);
@@ -263,7 +265,7 @@ impl fmt::Debug for Incoming {
 }
 
 fn set_options(socket: &TcpStream) -> io::Result<()> {
-    // With Nagle's algorithm, a handshake and each message of a stream can take 40 ms longer.
+    // Nagle's algorithm can add 40 ms to the handshake and to each streamed message.
     socket.set_nodelay(true)?;
 
     let keepalive = TcpKeepalive::new()
@@ -279,7 +281,7 @@ async fn handshake(
     tls: ServerTls,
     connections: Connections,
 ) -> io::Result<SecuredConnection> {
-    // With `allow`, callers without TLS are refused, because they have no identity to check.
+    // An identity filter rules out plaintext, since there would be no identity to check.
     let allow_plaintext = tls.allow.is_none() && tls.allow_plaintext.load(Ordering::Relaxed);
     let accepting = tls::accept(socket, tls.credentials, allow_plaintext);
     let accepted = timeout(HANDSHAKE_TIMEOUT, accepting).await??;
@@ -292,8 +294,8 @@ async fn handshake(
         return Err(io::Error::other(format!("{identity} is not allowed")));
     }
 
-    // Only a message evicts the connection, and a dropped sender does not. A server that shuts down
-    // drops the sender with its listener, and must still answer the calls in flight.
+    // Dropping the sender must not evict the connection. A server drops it along with the listener
+    // during shutdown, and still has to finish its in-flight requests.
     let (evict, evicted) = oneshot::channel();
     let end = async move {
         tokio::select! {
@@ -325,10 +327,10 @@ mod tests {
 
     use super::*;
 
-    /// On Linux, each attempt to accept fails after a shutdown of the listener.
+    /// Relies on Linux failing every accept after the listener is shut down.
     #[cfg(target_os = "linux")]
     #[tokio::test]
-    async fn listener_rests_after_an_error() {
+    async fn listener_backs_off_after_an_error() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         SockRef::from(&listener)
             .shutdown(std::net::Shutdown::Read)
@@ -344,7 +346,7 @@ mod tests {
         assert!(incoming.backoff.unwrap().deadline() >= started + ACCEPT_BACKOFF * 3);
     }
 
-    /// Other systems cap the accept queue below the size of this flood.
+    /// Linux only, because other systems cap the accept queue below the size of this flood.
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn flood_of_silent_sockets_does_not_lock_out_a_caller() {
@@ -399,7 +401,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn open_connection_ends_when_the_ca_of_the_caller_is_removed() {
+    async fn connection_is_aborted_when_the_callers_ca_is_removed() {
         let directory = tempfile::tempdir().unwrap();
         let (catalog, cart) = (
             directory.path().join("catalog"),

@@ -1,5 +1,5 @@
-//! Limits the connections of callers with a certificate. Otherwise one identity could use up the
-//! files of an instance.
+//! Limits authenticated connections, so that one identity can't exhaust an instance's file
+//! descriptors.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,20 +9,20 @@ use tokio::sync::oneshot;
 
 type Identity = Arc<str>;
 
-/// The number of connections that end when the process has no free file.
+/// Maximum connections to evict each time the process runs out of file descriptors.
 const EVICTION_BATCH: usize = 32;
 
-/// How long the limit stays lower after the process had no free file.
+/// How long the limit stays reduced after running out of file descriptors.
 const REDUCED_LIMIT_DURATION: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct OpenConnections {
     max: usize,
-    /// A lower limit, and when it was set. It is set when the files run out below `max`, because
-    /// the process then needs more of them for other uses.
+    /// A temporary lower limit, and when it was set. Running out of descriptors before reaching
+    /// `max` shows that the process needs more of them for other purposes.
     reduced_limit: Option<(usize, Instant)>,
-    /// The identity of each connection and a sender that closes it, the oldest first. Some of the
-    /// connections have ended already.
+    /// Each connection's identity and eviction signal, oldest first. May include closed
+    /// connections.
     open: Vec<(Identity, oneshot::Sender<()>)>,
 }
 
@@ -35,16 +35,17 @@ impl OpenConnections {
         }
     }
 
-    /// Whether a new connection may stay. At the limit, the identity with most connections loses
-    /// its newest connection.
+    /// Returns `true` if a new connection is admitted.
+    ///
+    /// At the limit, the identity with the most connections loses its newest one.
     pub(super) fn admit(&mut self, identity: &Identity, close: oneshot::Sender<()>) -> bool {
         let reduced_limit = self
             .reduced_limit
             .filter(|(_, at)| at.elapsed() < REDUCED_LIMIT_DURATION);
         let max = reduced_limit.map_or(self.max, |(max, _)| max);
 
-        // Ended connections are removed only at the limit or before the vector would grow, so that
-        // most calls need no scan.
+        // Amortize the scan by only pruning closed connections at the limit or when the vector is
+        // full.
         if self.open.len() >= max.min(self.open.capacity()) {
             self.open.retain(|(_, close)| !close.is_closed());
         }
@@ -55,8 +56,7 @@ impl OpenConnections {
                 .iter()
                 .filter(|(other, _)| other == identity)
                 .count();
-            // The new connection displaces another only if that identity has more connections than
-            // this one will have.
+            // Only evict from an identity that has more connections than the new caller will have.
             if !self.evict_newest(already_open + 1) {
                 return false;
             }
@@ -66,8 +66,8 @@ impl OpenConnections {
         true
     }
 
-    /// Call it when the process has no free file. Ends connections of identities that have more
-    /// than `kept`.
+    /// Recovers from descriptor exhaustion by evicting from identities with more than `kept`
+    /// connections.
     pub(super) fn free_files(&mut self, kept: usize) {
         self.open.retain(|(_, close)| !close.is_closed());
 
@@ -81,10 +81,10 @@ impl OpenConnections {
         }
     }
 
-    /// Ends the newest connection of the identity with most connections, if it has more than
-    /// `kept`.
+    /// Evicts the busiest identity's newest connection, or returns `false` if no identity has more
+    /// than `kept`.
     fn evict_newest(&mut self, kept: usize) -> bool {
-        // The number of connections of each identity, and the position of the newest.
+        // Maps each identity to its connection count and the index of its newest connection.
         let mut found: HashMap<&Identity, (usize, usize)> = HashMap::new();
         for (position, (identity, _)) in self.open.iter().enumerate() {
             let (count, newest) = found.entry(identity).or_default();
@@ -97,7 +97,7 @@ impl OpenConnections {
             return false;
         };
 
-        // Sending fails only if the connection has just ended by itself.
+        // Sending only fails if the connection has just closed anyway.
         let _ = self.open.remove(newest).1.send(());
         true
     }
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn limit_is_lowered_when_the_process_has_no_free_file() {
+    fn limit_is_lowered_when_file_descriptors_run_out() {
         let mut open = OpenConnections::new(1_000);
         let connect = |open: &mut OpenConnections, name: &str| {
             let (close, closed) = oneshot::channel();

@@ -1,4 +1,4 @@
-//! Decides which address an instance registers.
+//! Determines the address that an instance advertises.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -6,8 +6,9 @@ use http::uri::Authority;
 
 use crate::error::Error;
 
-/// Returns the `host:port` at which callers reach a listener. `host` is the configured one, with
-/// or without a port.
+/// Returns the `host:port` that callers should use to reach `listener`.
+///
+/// `host` is the configured override, which may include a port.
 pub(super) fn advertised(
     listener: SocketAddr,
     host: Option<&str>,
@@ -22,16 +23,16 @@ pub(super) fn advertised(
         },
     };
 
-    // Callers cannot connect to 0.0.0.0 or [::]. If the registry is on loopback, the callers are
-    // assumed to run on this machine too.
+    // Callers can't connect to a wildcard address. If the registry is on loopback, assume that
+    // they're on this machine too.
     let ip = match ip {
         _ if !ip.is_unspecified() => ip,
         IpAddr::V4(_) if is_registry_on_loopback => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(_) if is_registry_on_loopback => Ipv6Addr::LOCALHOST.into(),
         _ => {
             return Err(Error::invalid(format!(
-                "callers cannot connect to {ip}; set TRIMTAB_HOST or InstanceBuilder::host to the \
-                 name or the IP address of this machine"
+                "callers cannot connect to {ip}; set TRIMTAB_HOST or InstanceBuilder::host to \
+                 this machine's hostname or IP address"
             )));
         }
     };
@@ -48,15 +49,15 @@ pub(super) fn advertised(
     Ok(SocketAddr::new(ip, port).to_string())
 }
 
-/// Returns the address for a host that is a name, or that has its own port.
+/// Returns the advertised address when `host` is a hostname or includes a port.
 fn address_from_name(listener: SocketAddr, host: &str) -> Result<String, Error> {
     let authority: Authority = host.parse().map_err(|_| {
         Error::invalid(format!(
-            "TRIMTAB_HOST or InstanceBuilder::host is {host:?}; write HOST or HOST:PORT"
+            "invalid host {host:?} in TRIMTAB_HOST or InstanceBuilder::host; use HOST or HOST:PORT"
         ))
     })?;
 
-    // This is no error, because the name may be a local one, or the port that of a proxy.
+    // Only warn, since the name may resolve to loopback or the port may belong to a proxy.
     if listener.ip().is_loopback() && authority.host() != "localhost" {
         tracing::warn!(%listener, host, "the instance listens only on loopback, so callers may not reach it");
     }

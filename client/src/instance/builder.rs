@@ -1,4 +1,4 @@
-//! The settings of an instance.
+//! Instance configuration.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use crate::instance::readiness::ReadinessHandle;
 use crate::registration::{DRAIN_TIMEOUT, Protocol, RegistrationBuilder};
 use crate::tls;
 
-/// The default grace period. Together with the drain and the deregistration, it fits into the 30
-/// seconds that Kubernetes gives a Pod to stop.
+/// Default grace period, chosen so that the whole shutdown fits within Kubernetes' default of 30
+/// seconds.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The accept queue's length, which has to absorb a burst or a pause. The kernel caps it at
 /// `net.core.somaxconn`.
 const BACKLOG: i32 = 4_096;
 
-/// Settings of an [`Instance`]. Created by [`Client::instance`](crate::Client::instance).
+/// Configures an [`Instance`]. Created by [`Client::instance`](crate::Client::instance).
 #[must_use = "call bind() to get the instance"]
 pub struct InstanceBuilder {
     client: Arc<ClientInner>,
@@ -36,7 +36,7 @@ pub struct InstanceBuilder {
     host: Option<String>,
     registers: Option<bool>,
     registration: RegistrationBuilder,
-    /// Whether the program has set something that only a registration applies.
+    /// Whether any option was set that only takes effect if the instance registers itself.
     has_registration_settings: bool,
     serves_tls: Option<bool>,
     allow: Option<AllowCaller>,
@@ -65,51 +65,56 @@ impl InstanceBuilder {
         }
     }
 
-    /// The release that this process runs, such as `v42`. Default: the environment variable
-    /// `TRIMTAB_GROUP`. One of them must be set, or a new release would join the old one and get
-    /// calls at once.
+    /// Sets the release that this process runs, such as `v42`. Defaults to `TRIMTAB_GROUP`.
+    ///
+    /// Registering requires one or the other. With a built-in default, a new release would join the
+    /// old release's group and receive traffic immediately.
     pub fn group(mut self, group: impl Into<String>) -> Self {
         self.group = Some(group.into());
         self
     }
 
-    /// The name or IP address that callers connect to. Add `:PORT` if their port is not that of the
-    /// listener. Default: the environment variable `TRIMTAB_HOST`, or else the address of the
-    /// listener.
+    /// Sets the hostname or IP address that callers connect to.
     ///
-    /// A listener on `0.0.0.0` or `[::]` needs a host, unless the registry is on loopback.
+    /// Append `:PORT` if callers should use a different port than the listener's. Defaults to
+    /// `TRIMTAB_HOST`, or the listener's address if that isn't set.
+    ///
+    /// A host is required when listening on `0.0.0.0` or `[::]`, unless the registry is on
+    /// loopback.
     pub fn host(mut self, host: impl Into<String>) -> Self {
         self.host = Some(host.into());
         self.has_registration_settings = true;
         self
     }
 
-    /// The id within the service, at most 253 characters. See [`RegistrationBuilder::id`].
+    /// Sets the instance ID, up to 253 characters. See [`RegistrationBuilder::id`].
     pub fn id(self, id: impl Into<String>) -> Self {
         self.map_registration(|registration| registration.id(id))
     }
 
-    /// The share of calls within the group, 1 to 10,000. See [`RegistrationBuilder::capacity`].
+    /// Sets the instance's relative capacity, from 1 to 10,000. See
+    /// [`RegistrationBuilder::capacity`].
     pub fn capacity(self, capacity: u32) -> Self {
         self.map_registration(|registration| registration.capacity(capacity))
     }
 
-    /// Adds a key and a value for callers. See [`RegistrationBuilder::metadata`].
+    /// Adds a metadata entry that callers can read. See [`RegistrationBuilder::metadata`].
     pub fn metadata(self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.map_registration(|registration| registration.metadata(key, value))
     }
 
-    /// The Prometheus endpoint, for rollouts. See [`RegistrationBuilder::metrics`].
+    /// Sets the Prometheus endpoint that rollouts scrape. See [`RegistrationBuilder::metrics`].
     pub fn metrics(self, endpoint: impl Into<String>) -> Self {
         self.map_registration(|registration| registration.metrics(endpoint))
     }
 
-    /// The version of HTTP that Envoy uses. See [`RegistrationBuilder::protocol`].
+    /// Sets the HTTP version that Envoy uses for this instance. See
+    /// [`RegistrationBuilder::protocol`].
     pub fn protocol(self, protocol: Protocol) -> Self {
         self.map_registration(|registration| registration.protocol(protocol))
     }
 
-    /// The time to live of the lease, 3 seconds to 10 minutes. See [`RegistrationBuilder::ttl`].
+    /// Sets the lease TTL, from 3 seconds to 10 minutes. See [`RegistrationBuilder::ttl`].
     pub fn ttl(self, ttl: Duration) -> Self {
         self.map_registration(|registration| registration.ttl(ttl))
     }
@@ -123,33 +128,37 @@ impl InstanceBuilder {
         self
     }
 
-    /// Whether the instance registers itself. Turn it off where the sync on Kubernetes registers
-    /// the process. Default: the environment variable `TRIMTAB_REGISTER`, or else `true`.
-    /// `trimtab run` sets that variable to `false`.
+    /// Sets whether the instance registers itself.
     ///
-    /// Without a registration, the other program decides about the readiness and the drain. The
-    /// instance then learns of revoked callers only if this client calls a service.
+    /// Disable this when the Kubernetes sync controller registers the process. Defaults to
+    /// `TRIMTAB_REGISTER`, which `trimtab run` sets to `false`, or to `true` if that isn't set.
+    ///
+    /// When disabled, whatever registers the instance also controls its readiness and draining. The
+    /// instance then only learns about revoked identities if this client also calls a service.
     pub fn register(mut self, registers: bool) -> Self {
         self.registers = Some(registers);
         self
     }
 
-    /// Whether the instance serves TLS, and accepts only callers with a certificate. Default: the
-    /// environment variable `TRIMTAB_SERVES_TLS`, which `trimtab run` sets. Without it, an instance
-    /// serves TLS if its client has a certificate.
+    /// Sets whether the instance serves mTLS, requiring a certificate from every caller.
     ///
-    /// An instance that has a certificate and does not register itself needs this setting or the
-    /// variable. Callers learn of TLS from the registration, which another program then makes.
+    /// Defaults to `TRIMTAB_SERVES_TLS`, which `trimtab run` sets. If that isn't set, TLS is
+    /// enabled whenever the client has a certificate.
     ///
-    /// While the replicas allow plain text, a registered instance without [`allow`](Self::allow)
-    /// does so too. So a running system can move to TLS in any order.
+    /// An instance that has a certificate but doesn't register itself must set this option or the
+    /// variable explicitly, to match what its registration tells callers.
+    ///
+    /// While the registry accepts plaintext, so does a registered instance without an
+    /// [`allow`](Self::allow) filter. This lets you migrate a running system to TLS in any order.
     pub fn tls(mut self, serves_tls: bool) -> Self {
         self.serves_tls = Some(serves_tls);
         self
     }
 
-    /// Accepts only callers whose identity passes `allow`, such as `spiffe://trimtab/service/cart`.
-    /// Other connections are closed before the server reads a request. It needs TLS.
+    /// Accepts only callers for which `allow` returns `true`. Requires TLS.
+    ///
+    /// The function receives the caller's identity, such as `spiffe://trimtab/service/cart`.
+    /// Rejected connections are closed before the server reads a request.
     pub fn allow(mut self, allow: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
         self.allow = Some(Arc::new(allow));
         self
@@ -162,33 +171,36 @@ impl InstanceBuilder {
         self
     }
 
-    /// Stops the instance when `signal` returns, and not at SIGTERM or Ctrl-C. The crate then
-    /// installs no signal handler. A teardown still stops the instance.
+    /// Shuts down when `signal` resolves, instead of on SIGTERM or Ctrl-C.
+    ///
+    /// No signal handlers are installed in that case. A teardown still stops the instance.
     pub fn shutdown_on(mut self, signal: impl Future<Output = ()> + Send + 'static) -> Self {
         self.signal = Some(Box::pin(signal));
         self
     }
 
-    /// How long a stopping instance waits until all callers have confirmed that they send no new
-    /// calls. They usually do that within milliseconds. Default: 10 seconds.
+    /// Sets how long shutdown waits for callers to confirm that they've stopped sending requests.
+    ///
+    /// This usually takes milliseconds. Defaults to 10 seconds.
     pub fn drain_timeout(mut self, timeout: Duration) -> Self {
         self.drain_timeout = timeout;
         self
     }
 
-    /// How long open calls and streams may continue after the drain. Then their connections are
-    /// closed. Default: 10 seconds.
+    /// Sets how long in-flight requests and streams can run after the drain before their
+    /// connections are closed. Defaults to 10 seconds.
     pub fn grace_period(mut self, period: Duration) -> Self {
         self.grace_period = period;
         self
     }
 
-    /// Opens a port, such as `"0.0.0.0:8080"`. With port 0, the system chooses a free one. Call
-    /// [`Instance::serve`] soon, because connections wait until then.
+    /// Binds to an address, such as `"0.0.0.0:8080"`. Use port 0 to pick any free port.
+    ///
+    /// Call [`Instance::serve`] promptly, because incoming connections are queued until then.
     ///
     /// # Errors
-    /// [`Error::Serve`]: the port cannot be opened. Also the errors of
-    /// [`listener`](Self::listener).
+    ///
+    /// Returns [`Error::Serve`] if binding fails. See also [`listener`](Self::listener).
     pub async fn bind(self, address: impl ToSocketAddrs + fmt::Debug) -> Result<Instance, Error> {
         let bound = TcpListener::bind(&address).await.and_then(|listener| {
             // Listening again only changes the backlog.
@@ -204,11 +216,12 @@ impl InstanceBuilder {
         }
     }
 
-    /// Uses a listener that the program has opened.
+    /// Creates the instance from an existing listener.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the group or the host is missing, or a setting is not valid. The message
-    /// names the setting. [`Error::Serve`]: the address of the listener cannot be read.
+    ///
+    /// - [`Error::Invalid`] if the group or host is missing, or a setting is invalid.
+    /// - [`Error::Serve`] if the listener's address can't be read.
     pub fn listener(self, listener: TcpListener) -> Result<Instance, Error> {
         let local_addr = listener
             .local_addr()
@@ -244,8 +257,8 @@ impl InstanceBuilder {
             if self.has_registration_settings {
                 tracing::warn!(
                     service,
-                    "the instance does not register itself, so its host, id, capacity and \
-                     metadata are those that the registering program sets"
+                    "another process registers this instance, so its host, ID, capacity and \
+                     metadata settings are ignored"
                 );
             }
             None
@@ -264,7 +277,7 @@ impl InstanceBuilder {
         })
     }
 
-    /// Returns how the instance serves TLS. `None`: it serves plain text.
+    /// Returns the instance's TLS configuration, or `None` if it serves plaintext.
     fn server_tls(&self, registers: bool) -> Result<Option<ServerTls>, Error> {
         let credentials = self.client.credentials();
         let serves_tls = match setting(self.serves_tls, environment::SERVES_TLS)? {
@@ -272,12 +285,13 @@ impl InstanceBuilder {
             None if registers || credentials.is_none() => credentials.is_some(),
             None => {
                 return Err(Error::invalid(
-                    "the instance has a certificate, but another program tells its callers whether \
-                     to use TLS; set TRIMTAB_SERVES_TLS or InstanceBuilder::tls to true or false",
+                    "cannot tell whether to serve TLS: the instance has a certificate, but \
+                     another process registers it; set TRIMTAB_SERVES_TLS or InstanceBuilder::tls \
+                     to true or false",
                 ));
             }
         };
-        // With `allow`, plain text is an error below, because any caller would be accepted.
+        // Plaintext can't enforce `allow`, so that combination falls through to an error below.
         if !serves_tls && self.allow.is_none() {
             return Ok(None);
         }
@@ -290,7 +304,7 @@ impl InstanceBuilder {
         };
         if !serves_tls {
             return Err(Error::invalid(
-                "InstanceBuilder::allow needs TLS, but this instance serves plain text; see \
+                "InstanceBuilder::allow requires TLS, but this instance serves plaintext; see \
                  InstanceBuilder::tls",
             ));
         }
@@ -315,7 +329,7 @@ impl fmt::Debug for InstanceBuilder {
 
 fn missing_group(service: &str) -> Error {
     Error::invalid(format!(
-        "the instance of {service} has no group; set TRIMTAB_GROUP or InstanceBuilder::group to \
-         the name of this release, such as v42"
+        "no group is set for this {service} instance; set TRIMTAB_GROUP or \
+         InstanceBuilder::group to the release name, such as v42"
     ))
 }

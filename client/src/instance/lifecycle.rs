@@ -1,4 +1,4 @@
-//! Runs the server of an instance, and registers, drains and stops it in the right order.
+//! Runs an instance's server and sequences its registration, drain and shutdown.
 
 use std::fmt;
 use std::future::pending;
@@ -22,33 +22,34 @@ use crate::registration::registered::NO_TIMEOUT;
 use crate::registry::replicas::DEFAULT_TIMEOUT;
 use crate::shutdown::shutdown_signal;
 
-/// The time that a drain gets beyond its limit, to return the callers that have not confirmed it.
+/// Extra time for a timed-out drain to return the list of callers that haven't acked.
 const DRAIN_MARGIN: Duration = Duration::from_millis(100);
 
-/// After the drain, callers get this time to close their connections. A request may still be on
-/// its way, and with HTTP/1.1 it fails if the server closes the idle connection first.
+/// How long to let callers close their own connections after the drain. An HTTP/1.1 request that is
+/// still in transit would fail if the server closed the connection first.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One instance of a service, with an open port. Created by
+/// A service instance that is bound to a port and ready to serve. Created by
 /// [`Client::instance`](crate::Client::instance).
-#[must_use = "call serve() to accept calls"]
+#[must_use = "call serve() to accept requests"]
 pub struct Instance {
     pub(super) local_addr: SocketAddr,
     pub(super) incoming: Incoming,
-    /// The registration, which has no lease yet. `None`: another program registers this process.
+    /// The pending registration, or `None` if another process registers this instance.
     pub(super) registration: Option<Registration>,
     /// Becomes `true` when the registry accepts the first registration.
     pub(super) is_registered: watch::Sender<bool>,
     pub(super) readiness: ReadinessHandle,
-    /// The future that stops the instance. `None`: SIGTERM and Ctrl-C stop it.
+    /// A custom shutdown trigger, or `None` to use SIGTERM and Ctrl-C.
     pub(super) signal: Option<BoxFuture<'static, ()>>,
     pub(super) drain_timeout: Duration,
     pub(super) grace_period: Duration,
 }
 
-/// A future that returns when an [`Instance`] is drained, and its server must shut down gracefully.
+/// A future that resolves when an [`Instance`] has drained and its server should shut down.
 ///
-/// Give a clone to each endless stream, so that it ends in order and does not delay the stop.
+/// Give a clone to each long-lived stream, so that it can finish cleanly instead of delaying
+/// shutdown.
 #[derive(Debug)]
 pub struct Shutdown {
     token: CancellationToken,
@@ -58,30 +59,31 @@ pub struct Shutdown {
 // === impl Instance ===
 
 impl Instance {
-    /// The address of the listener.
+    /// Returns the listener's local address.
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
     }
 
-    /// Returns a future that ends with `true` when the registry has accepted the instance.
+    /// Returns a future that resolves to `true` once the registry has accepted the instance.
     ///
-    /// [`serve`](Self::serve) registers in the background, so an open port does not mean that
-    /// callers can find the instance. Await this future beside `serve`, for example to tell a
-    /// process manager that the start is complete. It has no time limit, and does not wait for
+    /// [`serve`](Self::serve) registers in the background, so an open port doesn't mean that
+    /// callers can discover the instance. Await this alongside `serve`, for example to tell a
+    /// process manager that startup is complete. It has no timeout and doesn't wait for
     /// [`readiness`](crate::InstanceBuilder::readiness).
     ///
-    /// It ends with `false` if the instance ends without a registration. If the instance does not
-    /// [`register`](crate::InstanceBuilder::register) itself, that is known at once.
+    /// The future resolves to `false` if the instance stops before registering, and does so
+    /// immediately if [`register`](crate::InstanceBuilder::register) is disabled.
     pub fn registered(&self) -> impl Future<Output = bool> + Send + use<> {
         let registers = self.registration.is_some();
         let mut is_registered = self.is_registered.subscribe();
         async move { registers && is_registered.wait_for(|value| *value).await.is_ok() }
     }
 
-    /// Runs a server until SIGTERM, Ctrl-C, or the teardown of its group.
+    /// Runs a server until SIGTERM, Ctrl-C or the group's teardown.
     ///
-    /// `server` gets the connections, and the signal for its graceful shutdown. It serves at once,
-    /// also while the registry is unavailable. The instance registers in the background.
+    /// `server` receives the incoming connections and a graceful shutdown signal. It starts
+    /// immediately, even if the registry is unavailable, while the instance registers in the
+    /// background.
     ///
     /// ```no_run
     /// # use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
@@ -95,24 +97,34 @@ impl Instance {
     ///
     /// With axum, the closure returns `axum::serve(incoming, app).with_graceful_shutdown(stop)`.
     ///
-    /// The instance stops in these steps. By default they take less than 27 seconds, also
-    /// without the registry.
+    /// # Graceful shutdown
     ///
-    /// 1. It waits until its callers send no new calls, at most for the
-    ///    [`drain_timeout`](crate::InstanceBuilder::drain_timeout).
-    /// 2. Within another second, [`Shutdown`] returns. Then the last calls end.
-    /// 3. After the [`grace_period`](crate::InstanceBuilder::grace_period), it closes the
-    ///    connections that are still open.
-    /// 4. It deregisters, for at most 5 seconds. So a teardown ends only when it serves nothing.
+    /// With the default settings, shutdown takes less than 27 seconds, even during a registry
+    /// outage:
     ///
-    /// Dropping the future closes all connections at once. Tokio keeps its signal handlers, so
-    /// SIGTERM does not end a program that continues after this function.
+    /// 1. The instance waits up to [`drain_timeout`](crate::InstanceBuilder::drain_timeout) for
+    ///    callers to stop sending new requests.
+    /// 2. [`Shutdown`] resolves within another second, and the server finishes its in-flight
+    ///    requests.
+    /// 3. Connections that are still open after the
+    ///    [`grace_period`](crate::InstanceBuilder::grace_period) are closed.
+    /// 4. The instance deregisters, waiting up to 5 seconds. Because this comes last, a teardown
+    ///    doesn't complete while the instance is still serving.
+    ///
+    /// Tokio never uninstalls its signal handlers, so SIGTERM won't terminate a process that keeps
+    /// running after this method returns.
     ///
     /// # Errors
-    /// The registry has refused the first registration, as in
-    /// [`RegistrationBuilder::start`](crate::RegistrationBuilder::start). Later refusals are only
-    /// logged, so that one wrong certificate cannot stop all instances. [`Error::Serve`]: the
-    /// server has returned an error, or the process cannot listen for signals.
+    ///
+    /// Fails like [`RegistrationBuilder::start`](crate::RegistrationBuilder::start) if the registry
+    /// rejects the initial registration. Later rejections are only logged, so that one bad
+    /// certificate can't stop every instance.
+    ///
+    /// Returns [`Error::Serve`] if the server fails or the signal handlers can't be installed.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future closes all connections immediately.
     pub async fn serve<F, E>(
         self,
         server: impl FnOnce(Incoming, Shutdown) -> F,
@@ -129,8 +141,8 @@ impl Instance {
         };
 
         let connections = self.incoming.connections();
-        // `TaskTracker::wait` returns only for a closed tracker. Closing it refuses no connection;
-        // it only lets `wait` return whenever no connection is open.
+        // `TaskTracker::wait` only returns once the tracker is closed. A closed tracker still
+        // accepts new connections, so it's safe to close it up front.
         connections.open.close();
         let abort_connections = connections.abort.drop_guard();
         let drained = CancellationToken::new();
@@ -142,7 +154,7 @@ impl Instance {
             let last_requests = async {
                 served = server.await.map_err(|error| Error::Serve(error.into()));
                 server_ended.cancel();
-                // The server has not waited for upgraded connections, such as WebSockets.
+                // Servers don't wait for upgraded connections, such as WebSockets.
                 connections.open.wait().await;
             };
             tokio::select! {
@@ -150,7 +162,7 @@ impl Instance {
                 () = drained.cancelled().then(|()| sleep(self.grace_period)) => tracing::warn!(
                     connections = connections.open.len(),
                     grace_period = ?self.grace_period,
-                    "closing the connections that are still open"
+                    "grace period expired; closing the remaining connections"
                 ),
             }
             drop(abort_connections);
@@ -158,7 +170,7 @@ impl Instance {
         };
 
         let registering = async {
-            // The instance is also drained if its server ends by itself.
+            // Also drain if the server exits on its own.
             let stop = server_ended.run_until_cancelled(signal).map(drop);
             let registration = self.registration.as_ref();
             let result = run_until_drained(
@@ -217,14 +229,14 @@ async fn run_until_drained(
         biased;
         () = readiness.report(registration) => {}
         Err(rejection) = &mut registering => return Err(rejection),
-        () = stop => tracing::info!("draining, because the instance was told to stop"),
+        () = stop => tracing::info!("draining: shutdown requested"),
         () = registration.shutdown_requested() => {
-            tracing::info!("draining, because the group is torn down");
+            tracing::info!("draining: the group is being torn down");
         }
     }
 
-    // An attempt to register may be under way, and is still polled during the drain. If it were
-    // dropped, the registry could grant a lease that this process does not know and cannot remove.
+    // Keep polling any in-progress registration during the drain. If it were dropped, the registry
+    // could grant a lease that we never learn about and can't release.
     tokio::select! {
         biased;
         () = drain(registration, drain_timeout) => {}
@@ -233,8 +245,9 @@ async fn run_until_drained(
     Ok(())
 }
 
-/// Waits until callers send no new calls. If that fails, they still notice that the server closes
-/// their connections.
+/// Waits for callers to stop sending new requests.
+///
+/// Failures are only logged, since callers will still notice when their connections close.
 async fn drain(registration: &Registration, limit: Duration) {
     let stopping = registration.stop_traffic(limit);
     match timeout(limit.saturating_add(DRAIN_MARGIN), stopping).await {
@@ -242,16 +255,16 @@ async fn drain(registration: &Registration, limit: Duration) {
         Ok(Ok(drained)) => {
             tracing::warn!(callers = ?drained.laggards, "some callers have not confirmed the drain");
         }
-        Ok(Err(error)) => tracing::warn!(%error, "stopping without a drain"),
-        Err(_) => tracing::warn!("stopping without a drain, because the registry does not answer"),
+        Ok(Err(error)) => tracing::warn!(%error, "failed to drain; shutting down anyway"),
+        Err(_) => tracing::warn!("drain timed out waiting for the registry; shutting down anyway"),
     }
 }
 
 async fn deregister(registration: Registration) {
     match timeout(DEFAULT_TIMEOUT, registration.deregister()).await {
         Ok(Ok(())) => tracing::info!("stopped"),
-        Ok(Err(error)) => tracing::warn!(%error, "not deregistered, so the lease will expire"),
-        Err(_) => tracing::warn!("the registry does not answer, so the lease will expire"),
+        Ok(Err(error)) => tracing::warn!(%error, "failed to deregister; leaving the lease to expire"),
+        Err(_) => tracing::warn!("deregistration timed out; leaving the lease to expire"),
     }
 }
 

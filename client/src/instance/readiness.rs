@@ -68,7 +68,7 @@ impl ReadinessHandle {
         self.set(State::NotReady(reason.into()));
     }
 
-    /// The state that was last set. The registry may not have it yet.
+    /// Returns the most recently set state, which may not have reached the registry yet.
     pub fn is_ready(&self) -> bool {
         *self.0.borrow() == State::Ready
     }

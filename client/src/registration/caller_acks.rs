@@ -12,14 +12,13 @@ use crate::registration::Drained;
 use crate::registry::failed_attempt::Retry;
 use crate::registry::replicas::{DEFAULT_TIMEOUT, Replicas};
 
-/// A replica sends the state at least once a second. After this time without a message, the stream
-/// is opened again.
+/// Reconnect after this long without a message. Replicas send progress at least once a second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The pause before a broken stream is opened again.
+/// Delay before reopening a failed stream.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Returns when all callers have acknowledged `revision`, or after `wait`.
+/// Waits up to `wait` for every caller to acknowledge `revision`.
 pub(crate) async fn wait_for_acks(
     replicas: &Replicas,
     service: &str,
@@ -29,7 +28,7 @@ pub(crate) async fn wait_for_acks(
     let mut laggards = Vec::new();
     let all_acks = async {
         while let Err(error) = read_acks(replicas, service, revision, &mut laggards).await {
-            tracing::debug!(%error, service, revision, "cannot read the acks of callers");
+            tracing::debug!(%error, service, revision, "failed to read caller acks");
             sleep(RECONNECT_BACKOFF).await;
         }
     };
@@ -68,7 +67,7 @@ async fn read_until_complete(
 ) -> Result<(), Error> {
     loop {
         let timeout_error = || Error::DeadlineExceeded {
-            waiting_for: "the acks of callers".to_owned(),
+            waiting_for: "caller acks".to_owned(),
             after: IDLE_TIMEOUT,
         };
         let progress = match timeout(IDLE_TIMEOUT, stream.message()).await {

@@ -1,4 +1,4 @@
-//! Sends the keepalives of all leases of a process on one stream.
+//! Renews all of a client's leases over a single keepalive stream.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,47 +21,46 @@ use crate::registry::failed_attempt::describe;
 use crate::registry::replica_channel::ReplicaChannel;
 use crate::registry::replicas::Replicas;
 
-/// The first wait after a stream broke. It is short, because instances turn SUSPECT if they do not
-/// renew through another replica within half a second.
+/// Initial reconnect delay. It's short because instances become suspect unless they renew through
+/// another replica within half a second.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// Bounds of the longest wait between two rounds over all endpoints. Within them, it is a third of
-/// the shortest TTL. After a longer wait, a new leader or a restored registry would remove live
-/// instances.
+/// Bounds on the maximum backoff, which is otherwise a third of the shortest TTL. Waiting longer
+/// could let a new leader or a restored registry expire live instances.
 const BACKOFF_CAP_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_CAP_MAX: Duration = Duration::from_secs(5);
 
-/// The time for a replica to accept a stream.
+/// Timeout for a replica to accept the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Bounds of the time for a response. A replica without a leader responds late.
+/// Bounds on the response timeout, which detects replicas that are stalled without a leader.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
-/// The maximum number of unsent messages. If there are more, the replica does not read them.
+/// Maximum queued messages. A full buffer means that the replica has stopped reading.
 const SEND_BUFFER_SIZE: usize = 8;
 
-/// After a stream that lasted this long, the backoff starts again.
+/// The backoff resets once a stream has lasted this long.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// The reason why a stream ended.
+/// Why a stream ended.
 enum StreamEnd {
-    /// There is no lease.
+    /// There are no leases to renew.
     Idle,
-    /// The replica belongs to another registry than the leases.
+    /// The replica isn't in the cluster that granted the leases.
     ClusterMismatch,
-    /// The replica is stopping, or there was an error.
+    /// The stream failed, or the replica is shutting down.
     Broken(String),
 }
 
-/// One stream to one replica.
+/// The state of a keepalive stream to one replica.
 struct KeepaliveStream<'a> {
     replicas: &'a Replicas,
     leases: &'a Leases,
-    /// Whether to use another registry, because the known registry is gone.
+    /// Whether to accept a different cluster because the known one is gone.
     accepts_other_cluster: bool,
     /// Whether a request was sent on this stream.
     has_sent: bool,
-    /// When the first request since the last answer was sent.
+    /// When the oldest unanswered request was sent.
     pending_since: Option<Instant>,
     /// How long a request may stay unanswered before the stream counts as broken.
     response_timeout: Duration,
@@ -69,7 +68,7 @@ struct KeepaliveStream<'a> {
     has_response: bool,
 }
 
-/// Sends keepalives until `stop`. Opens no stream while there is no lease.
+/// Sends keepalives until `stop` is canceled, keeping a stream open only while there are leases.
 pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: CancellationToken) {
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_CAP_MIN);
     let mut mismatches = MismatchTracker::new(replicas.len(), INSTANCE_SEARCH_TIMEOUT);
@@ -101,7 +100,7 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
                 StreamEnd::ClusterMismatch => {
                     mismatches.record_mismatch(position, Instant::now().into_std());
                     backoff.reset();
-                    "it belongs to another cluster".to_owned()
+                    "the replica belongs to another cluster".to_owned()
                 }
                 StreamEnd::Broken(reason) if has_response => {
                     mismatches.record_match();
@@ -129,8 +128,8 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
                 set_unavailable(&leases, Some(format!("{replica}: {reason}")));
             }
 
-            // Within a round over the endpoints the wait is short, to find a live replica fast. The
-            // backoff applies between rounds, and after a stream that was answered.
+            // Move through the endpoints quickly to find a live replica. Only back off after a full
+            // round of failures, or after losing a stream that had been responding.
             let wait = if failed_attempts.is_multiple_of(replicas.len()) {
                 backoff.set_max(backoff_cap(&leases));
                 backoff.next(&mut rand::rng())
@@ -154,16 +153,16 @@ fn backoff_cap(leases: &Leases) -> Duration {
     shortest.clamp(BACKOFF_CAP_MIN, BACKOFF_CAP_MAX)
 }
 
-/// Sets whether the registry is unavailable, and logs each change.
+/// Updates the registry's availability and logs transitions.
 fn set_unavailable(leases: &Leases, reason: Option<String>) {
     leases.unavailable.send_if_modified(|unavailable| {
         let has_changed = unavailable.is_some() != reason.is_some();
         if has_changed {
             match &reason {
                 Some(reason) => {
-                    tracing::warn!(%reason, "the registry does not answer keepalives, trying again");
+                    tracing::warn!(%reason, "the registry is not responding to keepalives; retrying");
                 }
-                None => tracing::info!("the registry answers keepalives again"),
+                None => tracing::info!("the registry is responding to keepalives again"),
             }
             *unavailable = reason;
         }
@@ -174,7 +173,7 @@ fn set_unavailable(leases: &Leases, reason: Option<String>) {
 // === impl KeepaliveStream ===
 
 impl<'a> KeepaliveStream<'a> {
-    /// Returns the reason why the stream ended, and whether the replica ever responded.
+    /// Runs a stream, returning why it ended and whether the replica ever responded.
     async fn run(
         replicas: &'a Replicas,
         leases: &'a Leases,
@@ -191,7 +190,7 @@ impl<'a> KeepaliveStream<'a> {
             has_response: false,
         };
 
-        // The last keepalives on the former stream may be lost, so all leases are renewed at once.
+        // Keepalives on the previous stream may have been lost, so renew every lease immediately.
         for lease in leases.lock().values() {
             lease.grant().next_keepalive = None;
         }
@@ -200,10 +199,10 @@ impl<'a> KeepaliveStream<'a> {
         (ended, stream.has_response)
     }
 
-    /// Opens the stream and runs it. The error is the reason why it has ended.
+    /// Opens the stream and runs it until it ends, returning the reason as an error.
     async fn open(&mut self, channel: ReplicaChannel) -> Result<Infallible, StreamEnd> {
         let (sender, receiver) = mpsc::channel(SEND_BUFFER_SIZE);
-        // Sends the first keepalives with the request that opens the stream.
+        // Queue the first keepalives so that they go out with the opening request.
         self.send_due(&sender)?;
 
         let mut client = RegistrationClient::new(channel);
@@ -214,7 +213,7 @@ impl<'a> KeepaliveStream<'a> {
             .await
             .map_err(|status| StreamEnd::Broken(describe(&status)))?;
 
-        // The time for a response starts again, because it must not include the handshake.
+        // Restart the response timer so that it excludes the handshake.
         if self.pending_since.is_some() {
             self.pending_since = Some(Instant::now());
         }
@@ -234,7 +233,7 @@ impl<'a> KeepaliveStream<'a> {
             tokio::select! {
                 response = responses.message() => match response {
                     Ok(Some(response)) => self.on_response(response)?,
-                    Ok(None) => return Err(StreamEnd::Broken("the replica ended the stream".into())),
+                    Ok(None) => return Err(StreamEnd::Broken("the replica closed the stream".into())),
                     Err(status) => return Err(StreamEnd::Broken(describe(&status))),
                 },
                 () = self.leases.changed.notified() => {}
@@ -246,7 +245,7 @@ impl<'a> KeepaliveStream<'a> {
         }
     }
 
-    /// Sends the keepalives that are due. Returns the time of the next keepalive.
+    /// Sends any keepalives that are due, and returns when the next one is.
     fn send_due(
         &mut self,
         sender: &mpsc::Sender<wire::KeepaliveRequest>,
@@ -267,7 +266,7 @@ impl<'a> KeepaliveStream<'a> {
             let mut grant = lease.grant();
             let mut at = grant.next_keepalive.unwrap_or(now);
             if at <= now {
-                // The jitter keeps processes that started together from sending together.
+                // Add jitter so that processes that started together don't renew in lockstep.
                 at = now + grant.interval.mul_f64(rand::random_range(0.8..=1.0));
                 grant.next_keepalive = Some(at);
                 due.push(reference);
@@ -278,8 +277,8 @@ impl<'a> KeepaliveStream<'a> {
         drop(leases);
         self.response_timeout = shortest.clamp(RESPONSE_TIMEOUT_MIN, RESPONSE_TIMEOUT_MAX);
 
-        // If all leases are lost, nothing is due. The first request is sent nevertheless, because
-        // its response shows whether the replica belongs to the known cluster.
+        // Send an initial request even if every lease is lost, because the response reveals whether
+        // this replica belongs to the known cluster.
         let probes_cluster_id = due.is_empty() && !self.has_sent && self.leases.cluster() != 0;
         if !due.is_empty() || probes_cluster_id {
             self.has_sent = true;
@@ -292,7 +291,7 @@ impl<'a> KeepaliveStream<'a> {
                     .load(Ordering::Relaxed),
             };
             if sender.try_send(request).is_err() {
-                let reason = "the replica does not read keepalives";
+                let reason = "the replica is not reading keepalives";
                 return Err(StreamEnd::Broken(reason.to_owned()));
             }
         }
@@ -302,8 +301,8 @@ impl<'a> KeepaliveStream<'a> {
 
     fn on_response(&mut self, response: wire::KeepaliveResponse) -> Result<(), StreamEnd> {
         self.has_response = true;
-        // A replica without a leader can send notices although it renews no lease. So a notice must
-        // not stop the timeout that leads to another replica.
+        // A leaderless replica can send unsolicited messages without renewing any leases, so they
+        // must not reset the failover timeout.
         if !response.unsolicited {
             self.pending_since = None;
         }
@@ -314,8 +313,8 @@ impl<'a> KeepaliveStream<'a> {
             if known != 0 && !self.accepts_other_cluster {
                 return Err(StreamEnd::ClusterMismatch);
             }
-            // The instances must register again in another registry, unless it was restored from
-            // the known one and so still has the leases.
+            // A different cluster doesn't have our leases unless it was restored from the old one's
+            // backup, so the instances must re-register.
             if known != 0 && known != response.restored_from {
                 self.leases.switch_cluster(cluster);
                 return Ok(());
@@ -349,12 +348,12 @@ impl<'a> KeepaliveStream<'a> {
         }
 
         if response.going_away {
-            return Err(StreamEnd::Broken("the replica is stopping".to_owned()));
+            return Err(StreamEnd::Broken("the replica is shutting down".to_owned()));
         }
         Ok(())
     }
 
-    /// Calls a function with a lease, if it is still the current lease of its instance.
+    /// Calls `apply` with the referenced lease, unless it has since been replaced or removed.
     fn with_lease(&self, reference: &wire::LeaseRef, apply: impl FnOnce(&Lease)) {
         let key = Key {
             service: reference.service.clone(),

@@ -1,4 +1,4 @@
-//! The leases of a process, and the routes that it reports to a registry that lost its data.
+//! A client's leases, and the last known routes that it uses to reseed a registry after data loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,34 +15,34 @@ use crate::error::Error;
 /// The maximum number of leases on one keepalive stream.
 const LEASES_MAX: usize = 10_000;
 
-/// Bounds of the keepalive interval that the registry sets.
+/// Bounds on the keepalive interval that the registry can request.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(200);
 
-/// The leases of a process.
+/// State shared between a client's registrations and its keepalive stream.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     leases: Mutex<BTreeMap<Key, Arc<Lease>>>,
     /// Notified when a lease is added, removed or granted.
     pub(super) changed: Notify,
-    /// The cluster that granted the leases; 0: not known yet.
+    /// The ID of the cluster that granted the leases, or 0 if not yet known.
     cluster: AtomicU64,
-    /// Whether the replicas accept clients without TLS, although they have TLS.
+    /// Whether the registry accepts plaintext clients even though it has TLS enabled.
     pub(crate) allow_plaintext: Arc<AtomicBool>,
-    /// The expiry of a served certificate that is due for renewal, in seconds since 1970; 0: none.
+    /// When the served certificate expires, in Unix seconds, or 0 if it isn't due for renewal.
     pub(super) served_certificate_expires_at: AtomicU64,
-    /// The newest route of each service, by its name.
+    /// Keyed by service name.
     known_routes: Mutex<BTreeMap<String, KnownRoute>>,
-    /// The last error while no replica answers keepalives.
+    /// The last error, or `None` while the registry is responding to keepalives.
     pub(super) unavailable: watch::Sender<Option<String>>,
 }
 
-/// The newest route of a service that a registry sent.
+/// The latest route received for a service.
 #[derive(Debug, Clone)]
 struct KnownRoute {
     route: wire::KnownRoute,
     received: Instant,
-    /// The cluster that the route was reported to; 0: none.
+    /// The ID of the cluster that this route was reported to, or 0 if none.
     reported_to: u64,
 }
 
@@ -68,13 +68,13 @@ pub(crate) struct Lease {
 
 #[derive(Debug, Default)]
 pub(super) struct Grant {
-    /// The number of the lease; 0: no lease.
+    /// The current lease number, or 0 if there is no lease.
     pub(super) number: u64,
-    /// The number of the first lease from this cluster; 0: no lease yet.
+    /// The first lease number granted by this cluster, or 0 if there hasn't been one.
     first: u64,
-    /// The time between two keepalives.
+    /// Time between keepalives.
     pub(super) interval: Duration,
-    /// When the next keepalive is due. `None` means at once.
+    /// When the next keepalive is due, or `None` to send it immediately.
     pub(super) next_keepalive: Option<Instant>,
 }
 
@@ -84,8 +84,9 @@ impl Leases {
     /// Adds a lease.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: this process has registered the instance already, or has the maximum
-    /// number of registrations.
+    ///
+    /// Returns [`Error::Invalid`] if this client has already registered the instance or has reached
+    /// its registration limit.
     pub(crate) fn add(&self, lease: &Arc<Lease>) -> Result<(), Error> {
         let mut leases = self.lock();
         if leases.contains_key(&lease.key) {
@@ -95,14 +96,14 @@ impl Leases {
             } = &lease.key;
             return Err(Error::Invalid(
                 format!(
-                    "instance {instance_id:?} of {service:?} is registered by this process already"
+                    "instance {instance_id:?} of {service:?} is already registered by this process"
                 )
                 .into(),
             ));
         }
         if leases.len() >= LEASES_MAX {
             return Err(Error::Invalid(format!(
-                "this client has {LEASES_MAX} registrations, which is the maximum; use a second \
+                "this client has reached the limit of {LEASES_MAX} registrations; create another \
                  client"
             ).into()));
         }
@@ -113,7 +114,7 @@ impl Leases {
         Ok(())
     }
 
-    /// The number of this client's instances of a service.
+    /// Returns how many instances of `service` this client has registered.
     pub(crate) fn count(&self, service: &str) -> usize {
         self.lock()
             .keys()
@@ -121,7 +122,7 @@ impl Leases {
             .count()
     }
 
-    /// Removes a lease, but not a newer lease with the same key.
+    /// Removes a lease, unless a newer one with the same key has replaced it.
     pub(crate) fn remove(&self, lease: &Arc<Lease>) {
         let mut leases = self.lock();
         let current = leases.get(&lease.key);
@@ -132,7 +133,7 @@ impl Leases {
         self.changed.notify_one();
     }
 
-    /// Sets the end of the served certificate, and sends it with the keepalives at once.
+    /// Updates the served certificate's expiration time and reports it in an immediate keepalive.
     pub(crate) fn set_served_certificate_expires_at(&self, expires_at: u64) {
         self.served_certificate_expires_at
             .store(expires_at, Ordering::Relaxed);
@@ -142,7 +143,7 @@ impl Leases {
         self.changed.notify_one();
     }
 
-    /// The cluster that grants the leases; 0: not known yet.
+    /// Returns the ID of the cluster that granted the leases, or 0 if not yet known.
     pub(crate) fn cluster(&self) -> u64 {
         self.cluster.load(Ordering::Acquire)
     }
@@ -151,12 +152,13 @@ impl Leases {
         self.cluster.store(cluster, Ordering::Release);
     }
 
-    /// Changes to another cluster. All leases count as lost, so the instances register again there.
+    /// Switches to a new cluster, marking every lease as lost so that the instances re-register.
     pub(super) fn switch_cluster(&self, cluster: u64) {
         tracing::warn!(
             known = format!("{:016x}", self.cluster()),
             now = format!("{cluster:016x}"),
-            "the known cluster is gone, registering in the cluster that answers instead"
+            "previous registry cluster not found; registering with a cluster that has a \
+             different ID"
         );
 
         self.set_cluster(cluster);
@@ -170,7 +172,7 @@ impl Leases {
         }
     }
 
-    /// Sets the instances that an operator has drained, and logs each change.
+    /// Updates which instances are drained by an operator, and logs transitions.
     pub(super) fn set_drained(&self, drained: &[wire::LeaseRef]) {
         let drained: BTreeSet<_> = drained
             .iter()
@@ -187,11 +189,11 @@ impl Leases {
             }
             lease.drained.send_replace(is_drained);
 
-            // Both messages are warnings, so that a log that shows a drain also shows its end.
+            // Log both transitions as warnings, so that no log filter shows one without the other.
             if is_drained {
                 tracing::warn!(
-                    "an operator has drained instance {id} of {service}: it gets no new calls. \
-                     To end that: trimtab instance undrain {service} {id}"
+                    "an operator has drained instance {id} of {service}, so it receives no new \
+                     requests; to undo this, run: trimtab instance undrain {service} {id}"
                 );
             } else {
                 tracing::warn!("instance {id} of {service} is no longer drained");
@@ -199,7 +201,7 @@ impl Leases {
         }
     }
 
-    /// The newest known route of a service, in the form that an instance reports.
+    /// Returns a service's last known route and its age, for inclusion in a registration.
     pub(super) fn known_route(&self, service: &str) -> Option<wire::KnownRoute> {
         let known = self.known_routes().get(service)?.clone();
         Some(wire::KnownRoute {
@@ -208,23 +210,27 @@ impl Leases {
         })
     }
 
-    /// Records that an instance has reported the known route to this cluster. The route is kept
-    /// until the cluster sends a newer route, because the cluster may lose its data before that.
+    /// Records that the known route was reported to `cluster`.
+    ///
+    /// The route is kept until the cluster sends a newer one, in case that cluster also loses its
+    /// data.
     pub(super) fn route_reported(&self, service: &str, cluster: u64) {
         if let Some(known) = self.known_routes().get_mut(service) {
             known.reported_to = cluster;
         }
     }
 
-    /// Stores a route. If the registry was restored from a backup, its route can be older than the
-    /// known route. Then the instances of the service register again, and report the known route.
+    /// Stores a route received from the registry.
+    ///
+    /// A registry restored from a backup may send an older route than ours. In that case, the
+    /// service's instances re-register to report the newer one.
     pub(super) fn route_received(&self, route: wire::KnownRoute, restored_from: u64) {
         let mut known_routes = self.known_routes();
         let service = route.service.clone();
 
-        // In a cluster that started empty, a dark instance may have registered first, and so have
-        // got all calls. A report of the known route corrects that. So such a first route must not
-        // replace a route of an unrelated cluster that has not been reported yet.
+        // An empty cluster routes all traffic to whichever group registers first, even one that
+        // should be dark. Reporting our route fixes that, so don't overwrite it with the new
+        // cluster's initial route until it has been reported.
         let awaits_report = known_routes.get(&service).is_some_and(|known| {
             let source = known.route.cluster_id;
             let is_unrelated = source != route.cluster_id && source != restored_from;
@@ -234,7 +240,7 @@ impl Leases {
             return;
         }
 
-        // The received route is outdated if the backup was made before the known route.
+        // The received route is outdated if it comes from a backup that predates ours.
         let is_outdated = known_routes.get(&service).is_some_and(|known| {
             known.route.cluster_id == restored_from
                 && known.route.revision > route.revision
@@ -251,7 +257,7 @@ impl Leases {
         }
         drop(known_routes);
 
-        // An instance that loses its lease registers again, and that request has the known route.
+        // Marking the leases as lost forces new registrations, which include the known route.
         for lease in self.lock().values() {
             if lease.key.service == service {
                 let number = lease.grant().number;
@@ -268,7 +274,7 @@ impl Leases {
         self.leases.lock()
     }
 
-    /// The last error while no replica answers keepalives.
+    /// Subscribes to the last keepalive error, which is `None` while the registry is responding.
     pub(crate) fn unavailable(&self) -> watch::Receiver<Option<String>> {
         self.unavailable.subscribe()
     }
@@ -287,7 +293,7 @@ impl Lease {
         }
     }
 
-    /// The lease in the form that the protocol uses; `None` if there is no lease.
+    /// Returns a wire reference to the current lease, if there is one.
     pub(crate) fn reference(&self) -> Option<wire::LeaseRef> {
         let number = self.grant().number;
         (number != 0).then(|| wire::LeaseRef {
@@ -297,12 +303,12 @@ impl Lease {
         })
     }
 
-    /// The number of the first lease from this cluster; 0: no lease yet.
+    /// Returns the first lease number granted by this cluster, or 0 if there hasn't been one.
     pub(super) fn first(&self) -> u64 {
         self.grant().first
     }
 
-    /// Stores a lease that the registry granted. Its keepalives start now.
+    /// Stores a newly granted lease and schedules an immediate keepalive.
     pub(super) fn granted(&self, number: u64, interval: Duration) {
         let mut grant = self.grant();
         let first = if grant.first == 0 {
@@ -318,8 +324,7 @@ impl Lease {
         };
     }
 
-    /// Records that the registry does not have the lease with this number, so that the instance
-    /// registers again. Does nothing if the instance has a newer lease already.
+    /// Marks lease `number` as lost to trigger re-registration, unless it was already replaced.
     pub(super) fn mark_lost(&self, number: u64) {
         let mut grant = self.grant();
         if number != 0 && grant.number == number {
@@ -338,7 +343,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_route_of_a_new_cluster_does_not_replace_a_route_that_is_not_reported_yet() {
+    fn new_cluster_does_not_overwrite_an_unreported_route() {
         let leases = Leases::default();
         let receive_first_route_of = |cluster_id| {
             let route = wire::KnownRoute {

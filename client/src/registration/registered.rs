@@ -1,4 +1,4 @@
-//! Keeps one instance registered, and registers it again when its lease is lost.
+//! Registers an instance, and re-registers it whenever its lease is lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,29 +22,29 @@ use crate::registry::ReplicaChannel;
 use crate::registry::failed_attempt::Retry;
 use crate::registry::replicas::DEFAULT_TIMEOUT;
 
-/// No limit, as a duration that can be added to the current time.
+/// An effectively infinite timeout that won't overflow when added to an `Instant`.
 pub(crate) const NO_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// Bounds of the wait between attempts to register.
+/// Backoff bounds for registration attempts.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 
-/// After a lease that lasted this long, the backoff starts again. Each registration is a write to
-/// the registry's log.
+/// The backoff only resets once a lease has lasted this long, because every registration writes to
+/// the Raft log.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
-/// The maximum length of a reason that is sent, in characters. The registry stores no more.
+/// Reasons are truncated to this many characters, since the registry wouldn't store more.
 const REASON_LENGTH_MAX: usize = 512;
 
 /// An instance with its lease and its desired status.
 pub(crate) struct RegisteredInstance {
     pub(crate) client: Arc<ClientInner>,
     pub(crate) lease: Arc<Lease>,
-    /// The request for the next registration. It contains the desired status.
+    /// Template for the next registration, which also holds the desired status.
     request: Mutex<wire::RegisterRequest>,
-    /// Why the desired status is not READY. May be empty.
+    /// Why the instance isn't ready. May be empty.
     reason: Mutex<String>,
-    /// Locked during a registration, so that `stop_registering` can wait for its end.
+    /// Held while registering, so that `stop_registering` can wait for the attempt to finish.
     registering: AsyncMutex<()>,
     /// The sequence number of the last status change.
     status_sequence: AtomicU32,
@@ -66,7 +66,7 @@ impl RegisteredInstance {
         }
     }
 
-    /// Sets the status for later registrations.
+    /// Sets the status to send in subsequent registrations and status updates.
     pub(crate) fn set_desired_status(&self, status: InstanceStatus, reason: &str) {
         *self.reason.lock() = reason.chars().take(REASON_LENGTH_MAX).collect();
         if let Some(instance) = &mut self.request().instance {
@@ -74,11 +74,11 @@ impl RegisteredInstance {
         }
     }
 
-    /// Prevents new registrations, and waits for a registration in progress, so that its lease can
-    /// be removed.
+    /// Prevents further registrations and waits for any in progress, so that its lease can be
+    /// released.
     pub(crate) async fn stop_registering(&self) {
         self.set_desired_status(InstanceStatus::Draining, "it is shutting down");
-        // The lock is free when the current registration has ended, within this time.
+        // An in-progress registration holds the lock for at most `DEFAULT_TIMEOUT`.
         let _ = timeout(DEFAULT_TIMEOUT, self.registering.lock()).await;
     }
 
@@ -86,7 +86,7 @@ impl RegisteredInstance {
         self.request.lock()
     }
 
-    /// Registers the instance. Tries again while the registry is unavailable.
+    /// Registers the instance, retrying transient errors for up to `limit`.
     pub(crate) async fn register_with_timeout(&self, limit: Duration) -> Result<(), Error> {
         let started = Instant::now();
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
@@ -107,13 +107,13 @@ impl RegisteredInstance {
             if !is_logged {
                 is_logged = true;
                 let service = &self.lease.key.service;
-                tracing::warn!(%service, %error, "not registered, trying again until the registry answers");
+                tracing::warn!(%service, %error, "failed to register; retrying until the registry is available");
             }
             sleep(wait).await;
         }
     }
 
-    /// Registers once. A second registration replaces the lease.
+    /// Makes one registration request, replacing any existing lease.
     async fn register(&self, total_timeout: Duration) -> Result<(), Error> {
         let registering = self.registering.lock().await;
         if status(&self.request()) == InstanceStatus::Draining {
@@ -143,9 +143,9 @@ impl RegisteredInstance {
         self.accept_lease(&registered.await?)?;
         drop(registering);
 
-        // The desired status may have changed during the registration, when there was no lease yet.
+        // The desired status may have changed while there was no lease to update.
         let desired_status = status(&self.request());
-        // A request to register cannot carry a reason, so that needs a request of its own.
+        // `RegisterRequest` has no reason field, so a reason needs a separate status update.
         if desired_status != registered_status || !self.reason.lock().is_empty() {
             self.send_status(total_timeout).await?;
         }
@@ -170,9 +170,9 @@ impl RegisteredInstance {
             .keepalive_interval
             .as_ref()
             .and_then(trimtab_proto::duration::parse)
-            .ok_or_else(|| malformed("it has no keepalive interval"))?;
+            .ok_or_else(|| malformed("missing keepalive interval"))?;
         if registered.lease == 0 {
-            return Err(malformed("its lease is 0"));
+            return Err(malformed("lease number is 0"));
         }
 
         let leases = self.client.leases();
@@ -195,8 +195,8 @@ impl RegisteredInstance {
             return Ok(None);
         };
 
-        // The status is read after taking a sequence number, so that of two concurrent updates,
-        // the one with the higher number never carries an outdated status.
+        // Take the sequence number before reading the status, so that when updates race, the higher
+        // number never carries an outdated status.
         let sequence = self.status_sequence.fetch_add(1, Ordering::AcqRel) + 1;
         let status = status(&self.request());
 
@@ -224,7 +224,7 @@ impl RegisteredInstance {
         }
     }
 
-    /// Registers again whenever the lease is lost, until `stop`.
+    /// Re-registers whenever the lease is lost, until `stop` is canceled.
     pub(crate) async fn keep_registered(self: Arc<Self>, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => {}
@@ -243,7 +243,7 @@ impl RegisteredInstance {
             if status(&self.request()) == InstanceStatus::Draining {
                 return;
             }
-            tracing::warn!(%service, %instance, "the lease was lost, registering again");
+            tracing::warn!(%service, %instance, "lease lost; re-registering");
 
             let registered_at = last_registration.take();
             if registered_at.is_some_and(|at| at.elapsed() >= STABLE_AFTER) {
@@ -255,18 +255,18 @@ impl RegisteredInstance {
             match self.register_with_timeout(NO_TIMEOUT).await {
                 Ok(()) => last_registration = Some(Instant::now()),
                 Err(Error::Closed) => return,
-                // The group is being torn down, and the instance has missed the request to shut
-                // down. After any other refusal, it keeps trying to register.
+                // The group is being torn down, and this instance missed the shutdown request. All
+                // other rejections are retried.
                 Err(Error::Rejected(reason))
                     if reason.details.reason == Some(Reason::GroupRetiring) =>
                 {
-                    tracing::warn!(%service, %instance, %reason, "the registry asks for a shutdown");
+                    tracing::warn!(%service, %instance, %reason, "the registry requested a shutdown");
                     self.lease.shutdown_requested.send_replace(true);
                     return;
                 }
                 Err(error) => {
-                    tracing::error!(%service, %instance, %error, "not registered, trying again");
-                    // This notification starts the next round of this loop.
+                    tracing::error!(%service, %instance, %error, "failed to re-register; retrying");
+                    // Wake the next iteration of this loop to retry.
                     self.lease.lost.notify_one();
                 }
             }
@@ -274,7 +274,7 @@ impl RegisteredInstance {
     }
 }
 
-/// Reads the revision that lets the registry reject an attempt if it's delayed.
+/// Reads the current revision, which lets the registry reject a registration that arrives late.
 async fn current_revision(channel: ReplicaChannel) -> Result<Option<u64>, Status> {
     let mut routing = RoutingClient::new(channel);
     match routing.get_revision(wire::GetRevisionRequest {}).await {

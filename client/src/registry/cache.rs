@@ -1,9 +1,7 @@
-//! Keeps the last view of each service on disk, so that a process can start while the registry is
-//! unavailable.
+//! Caches each service's latest view on disk, so that a process can start during a registry outage.
 //!
-//! There is one file for each service and registry cluster. Processes may share the directory: a
-//! file is written under a temporary name and renamed, so readers see either the old view or the
-//! new one.
+//! There is one file per service and cluster. Files are replaced by atomic rename, so multiple
+//! processes can safely share the directory.
 
 use std::fs::{self, DirEntry, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -24,36 +22,37 @@ use trimtab_proto::v1 as wire;
 use crate::error::Error;
 use crate::registry::subscriptions::SharedSubscriptions;
 
-/// The cached view is used when the registry has not answered after this time.
+/// How long to wait for the registry before using the cached view.
 const REGISTRY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The minimum time between two writes of one service.
+/// Minimum interval between cache writes for a service.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The views of one registry in a directory.
+/// A directory of cached views for one registry.
 #[derive(Debug)]
 pub(crate) struct Cache {
     directory: PathBuf,
-    /// The registry's replicas, as this process was configured.
+    /// The registry endpoints that this client is configured with.
     endpoints: Vec<String>,
 }
 
-/// The contents of a file. The update contains a checksum of its view.
+/// The cache file format. The checksum in `update` detects corruption.
 #[derive(Clone, PartialEq, prost::Message)]
 struct CachedView {
     /// The registry cluster that sent the view.
     #[prost(fixed64, tag = "1")]
     cluster: u64,
-    /// The replicas of that cluster. They distinguish two registries whose clients share the
-    /// directory.
+    /// The writer's configured endpoints, which tell registries apart in a shared directory.
     #[prost(string, repeated, tag = "2")]
     endpoints: Vec<String>,
     #[prost(message, required, tag = "3")]
     update: wire::ViewUpdate,
 }
 
-/// Reads the cached view if the registry does not answer. Then writes each new view of the service,
-/// until `stop` or until the service is no longer watched.
+/// Maintains a service's cache until `stop` is canceled or the service is no longer watched.
+///
+/// This loads the cached view if the registry is slow to respond, and saves new views as they
+/// arrive.
 pub(crate) async fn run(
     cache: Arc<Cache>,
     subscriptions: Arc<SharedSubscriptions>,
@@ -74,14 +73,14 @@ pub(crate) async fn run(
             let name = Arc::clone(&service);
             let written = spawn_blocking(move || cache.write(&name, &newest)).await;
 
-            // A lasting error is logged only once.
+            // Log a recurring error only once.
             let error = match written {
                 Ok(Ok(())) => None,
                 Ok(Err(error)) => Some(error.to_string()),
                 Err(error) => Some(error.to_string()),
             };
             if error.is_some() && error != last_error {
-                tracing::warn!(%service, ?error, "cannot write the view to the cache directory");
+                tracing::warn!(%service, ?error, "failed to write the view to the cache directory");
             }
             last_error = error;
 
@@ -98,7 +97,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Uses the cached view of a service if the registry has sent nothing yet.
+/// Loads a service's cached view, unless the registry has already responded.
 pub(crate) async fn use_cached_view(
     cache: &Arc<Cache>,
     subscriptions: &SharedSubscriptions,
@@ -114,7 +113,7 @@ pub(crate) async fn use_cached_view(
     if subscriptions.use_cached_view(service, cached) {
         tracing::warn!(
             %service, revision, ?age,
-            "the registry does not answer, using the cached view"
+            "the registry is not responding; using the cached view"
         );
     }
 }
@@ -129,7 +128,7 @@ impl Cache {
         }
     }
 
-    /// The files with views of a service, from all registries.
+    /// Returns a service's cache files, including those from other registries.
     fn files(&self, service: &str) -> impl Iterator<Item = DirEntry> {
         let prefix = format!("{service}@");
         // A directory that is missing or cannot be read counts as an empty cache.
@@ -140,7 +139,7 @@ impl Cache {
         })
     }
 
-    /// Returns the newest view of a service from this registry, and its age.
+    /// Returns this registry's most recently cached view of `service`, and its age.
     fn read(&self, service: &str) -> Option<(ViewState, Duration)> {
         let mut newest: Option<(ViewState, SystemTime)> = None;
         for file in self.files(service) {
@@ -157,7 +156,7 @@ impl Cache {
             match self.read_file(&file.path(), service) {
                 Ok(state) => newest = Some((state, modified)),
                 Err(error) => {
-                    tracing::warn!(file = %file.path().display(), %error, "cached view not used");
+                    tracing::warn!(file = %file.path().display(), %error, "ignoring cached view");
                 }
             }
         }
@@ -173,7 +172,7 @@ impl Cache {
             CachedView::decode(Bytes::from(bytes)).map_err(|error| malformed(error.to_string()))?;
 
         if cached.update.service != service {
-            return Err(malformed(format!("it is of {:?}", cached.update.service)));
+            return Err(malformed(format!("belongs to service {:?}", cached.update.service)));
         }
         if !cached
             .endpoints
@@ -181,7 +180,7 @@ impl Cache {
             .any(|endpoint| self.endpoints.contains(endpoint))
         {
             let endpoints = cached.endpoints.join(", ");
-            return Err(malformed(format!("it is from the registry at {endpoints}")));
+            return Err(malformed(format!("belongs to the registry at {endpoints}")));
         }
 
         Ok(ViewState::Present {
@@ -193,8 +192,7 @@ impl Cache {
         })
     }
 
-    /// Writes a view that came from the registry. Removes the file of a service that the registry
-    /// has removed.
+    /// Saves a view from the registry, or deletes the cache file if the service no longer exists.
     fn write(&self, service: &str, state: &ViewState) -> io::Result<()> {
         let file = |cluster: u64| {
             self.directory
@@ -230,19 +228,19 @@ impl Cache {
         }
     }
 
-    /// Removes the views of clusters that had these endpoints before the cluster of `current`.
+    /// Deletes views cached from earlier clusters at the same endpoints, keeping `current`.
     fn remove_replaced(&self, service: &str, current: &Path) {
         for path in self.files(service).map(|file| file.path()) {
-            // `read_file` fails for the views of registries at other endpoints, so those are kept.
+            // `read_file` rejects other registries' files, which keeps them from being deleted.
             if path != current && self.read_file(&path, service).is_ok() {
-                // An error is ignored, because another process may have removed the file first.
+                // Ignore errors, since another process may have removed the file first.
                 let _ = fs::remove_file(path);
             }
         }
     }
 }
 
-/// Replaces a file. After a power failure, the file has either the old or the new contents.
+/// Replaces a file atomically, so that a power failure leaves either the old or the new contents.
 fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension(format!("{:08x}.tmp", rand::random::<u32>()));
     let mut options = OpenOptions::new();

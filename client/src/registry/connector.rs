@@ -1,4 +1,4 @@
-//! Opens a connection to one of the addresses of an endpoint.
+//! Resolves a registry endpoint and connects to one of its addresses.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,18 +13,18 @@ use tokio::time::timeout;
 use crate::connect_timeout::ConnectTimeout;
 use crate::tls::{self, ClientStream, ConnectError, Credentials};
 
-/// After this time without an answer from DNS, the addresses of the last lookup are used.
+/// How long to wait for DNS before falling back to the last known addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Connects to one endpoint. Its host can be a name with an address for each replica.
+/// Connects to one endpoint, whose hostname may resolve to several replicas.
 #[derive(Debug)]
 pub(super) struct Connector {
     pub(super) authority: Authority,
-    /// `None`: connections have no TLS.
+    /// `None` for plaintext connections.
     credentials: Option<Credentials>,
-    /// The time limit for the connection to one address, including the TLS handshake.
+    /// Per-address connect timeout, including the TLS handshake.
     timeout: Arc<ConnectTimeout>,
-    /// The result of the last lookup that succeeded. A failover must also work while DNS is down.
+    /// The last successful lookup, kept so that failover works during a DNS outage.
     known: Mutex<Vec<SocketAddr>>,
 }
 
@@ -42,10 +42,11 @@ impl Connector {
         }
     }
 
-    /// Tries all addresses of the endpoint until one accepts. Consecutive values of `generation`
-    /// start at consecutive addresses.
+    /// Tries each of the endpoint's addresses until one connects.
+    ///
+    /// Incrementing `generation` rotates which address is tried first.
     pub(super) async fn connect(&self, generation: usize) -> Result<ClientStream, ConnectError> {
-        let mut failure = ConnectError::Io(io::Error::other("the name has no address"));
+        let mut failure = ConnectError::Io(io::Error::other("the hostname did not resolve to any address"));
         let limit = self.timeout.get();
 
         for address in rotated(self.addresses().await?, generation) {
@@ -57,12 +58,12 @@ impl Connector {
                 }
                 Ok(Err(error)) => error,
                 Err(_) => {
-                    let reason = format!("no connection within {limit:.1?}");
+                    let reason = format!("connection timed out after {limit:.1?}");
                     ConnectError::Io(io::Error::new(io::ErrorKind::TimedOut, reason))
                 }
             };
             span.in_scope(|| tracing::debug!(?error, "failed to connect"));
-            // An error about certificates is more useful than an error of the network.
+            // Prefer reporting a certificate error, which is more useful than a network error.
             if matches!(failure, ConnectError::Io(_)) {
                 failure = error;
             }
@@ -92,8 +93,8 @@ impl Connector {
     }
 }
 
-/// The addresses in the order in which they are tried. They are sorted, because DNS servers change
-/// their order.
+/// Returns the addresses in the order to try them. They're sorted before rotating, because DNS
+/// servers shuffle their results.
 fn rotated(mut addresses: Vec<SocketAddr>, generation: usize) -> Vec<SocketAddr> {
     addresses.sort_unstable();
     addresses.dedup();
@@ -107,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn consecutive_turns_start_at_each_address_whatever_order_dns_returns() {
+    fn addresses_rotate_regardless_of_dns_order() {
         let address = |host| SocketAddr::from(([127, 0, 0, host], 7070));
         let order = |hosts: [u8; 3], generation| rotated(hosts.map(address).into(), generation);
         assert_eq!(order([3, 1, 2], 0), [1, 2, 3].map(address));

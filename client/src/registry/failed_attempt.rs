@@ -1,4 +1,4 @@
-//! Decides from the error of a request whether another replica may get it.
+//! Decides whether a failed registry request can be retried on another replica.
 
 use std::error::Error as StdError;
 use std::io;
@@ -9,20 +9,20 @@ use tonic::{Code, ConnectError, Status};
 use crate::error::{AttemptError, ErrorDetails, Reason};
 use crate::tls::{self, error_text};
 
-/// The trailer in which an overloaded server sets the wait before a retry, in milliseconds.
+/// The trailer that an overloaded server uses to request a retry delay, in milliseconds.
 pub(crate) const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
-/// The maximum wait that this trailer can set.
+/// Cap on the retry delay that a server can request.
 const PUSHBACK_MAX: Duration = Duration::from_secs(2);
 
-/// Whether a request may be sent again when its response was lost.
+/// Whether a request is safe to retry after its response is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
-    /// The request only reads, so it may be sent again.
+    /// The request has no side effects, so it can always be retried.
     ReadOnly,
-    /// The request is a change that may be sent again, because a repetition has no further effect.
+    /// The request is a write that is safe to apply more than once.
     Idempotent,
-    /// The request may be sent again only if it certainly reached no replica.
+    /// The request can only be retried if it definitely wasn't processed.
     OnlyIfNotSent,
 }
 
@@ -32,17 +32,17 @@ pub(crate) enum Disposition {
     Refused,
     /// Try the next replica.
     NextReplica,
-    /// The replica is overloaded and refused the request. Wait for this time.
+    /// The replica is overloaded. Retry after this delay.
     Overloaded(Duration),
-    /// Return the error, because all replicas would return it.
+    /// Return the error, since every replica would respond the same way.
     Final,
-    /// The request may have been processed and must not be repeated.
+    /// The request may have been processed and isn't safe to retry.
     Unknown,
 }
 
 pub(crate) fn classify(status: &Status, retry: Retry) -> Disposition {
-    // A timeout while connecting does not count as refused. A request gives up early when all
-    // replicas refuse, but a replica that is slow to accept may answer later.
+    // Don't treat a connect timeout as a refusal. Requests give up early when every replica
+    // refuses, but a slow replica may still respond.
     if has_cause(status, is_connect_timeout) {
         return Disposition::NextReplica;
     }
@@ -58,8 +58,8 @@ pub(crate) fn classify(status: &Status, retry: Retry) -> Disposition {
         return Disposition::Overloaded(wait);
     }
 
-    // Only an error of the transport has a source. Other errors are the answer of the replica,
-    // except for the two codes that leave open what it has done.
+    // Only transport errors have a source. Any other status is the replica's definitive response,
+    // except for these two codes, which leave the outcome unknown.
     let is_response_lost = status.source().is_some()
         || matches!(status.code(), Code::DeadlineExceeded | Code::Unknown);
     if !is_response_lost {
@@ -72,8 +72,7 @@ pub(crate) fn classify(status: &Status, retry: Retry) -> Disposition {
     }
 }
 
-/// Whether the replica reports that it has not processed the request, or was closing the connection
-/// before the request was sent.
+/// Returns `true` if the request was never sent, or the replica declined it with `UNAVAILABLE`.
 pub(crate) fn was_not_processed(status: &Status) -> bool {
     let was_not_sent = |error: &(dyn StdError + 'static)| {
         let error = error.downcast_ref::<hyper::Error>();
@@ -84,7 +83,7 @@ pub(crate) fn was_not_processed(status: &Status) -> bool {
         || has_cause(status, is_connect_timeout)
 }
 
-/// Whether there was no connection or no response in time.
+/// Returns `true` for a connect timeout or a response timeout.
 pub(crate) fn has_timed_out(status: &Status) -> bool {
     status.code() == Code::DeadlineExceeded || has_cause(status, is_connect_timeout)
 }
@@ -96,8 +95,7 @@ fn is_connect_timeout(error: &(dyn StdError + 'static)) -> bool {
     )
 }
 
-/// Whether the replica and this process did not accept each other's certificates, or only one of
-/// them uses TLS.
+/// Returns `true` if either side rejected the other's certificate, or only one side uses TLS.
 pub(crate) fn is_unauthenticated(status: &Status) -> bool {
     has_cause(status, |error| {
         let refused = matches!(error.downcast_ref(), Some(tls::ConnectError::Untrusted(_)));
@@ -105,7 +103,7 @@ pub(crate) fn is_unauthenticated(status: &Status) -> bool {
     })
 }
 
-/// The wait that an overloaded replica requests.
+/// Returns the retry delay requested by an overloaded replica.
 fn pushback(status: &Status) -> Option<Duration> {
     let is_busy = status.code() == Code::ResourceExhausted && status.source().is_none();
     if !is_busy {
@@ -117,13 +115,14 @@ fn pushback(status: &Status) -> Option<Duration> {
     Some(wait.min(PUSHBACK_MAX))
 }
 
-/// Whether a server refused a connection without TLS. It has read nothing.
+/// Returns `true` if the server rejected a plaintext connection, which it does before reading any
+/// request.
 pub(crate) fn needs_tls(error: &(dyn StdError + 'static)) -> bool {
     let error = error.downcast_ref().and_then(h2::Error::reason);
     error == Some(h2::Reason::INADEQUATE_SECURITY)
 }
 
-/// Whether one of the causes of a status matches. After a [`ConnectError`] nothing was sent.
+/// Returns `true` if any error in the status's source chain satisfies `matches`.
 fn has_cause(status: &Status, matches: impl Fn(&(dyn StdError + 'static)) -> bool) -> bool {
     let mut source = status.source();
     while let Some(error) = source {
@@ -135,7 +134,7 @@ fn has_cause(status: &Status, matches: impl Fn(&(dyn StdError + 'static)) -> boo
     false
 }
 
-/// The error of an attempt at this endpoint.
+/// Converts a failed attempt's status into an [`AttemptError`].
 pub(crate) fn attempt_error(endpoint: &str, status: &Status) -> AttemptError {
     let tls_required = has_cause(status, needs_tls).then_some(Reason::TlsRequired);
     AttemptError {
@@ -145,10 +144,10 @@ pub(crate) fn attempt_error(endpoint: &str, status: &Status) -> AttemptError {
     }
 }
 
-/// A short description of a status: its innermost cause.
+/// Returns a short description of a status, based on its root cause.
 pub(crate) fn describe(status: &Status) -> String {
     if has_cause(status, needs_tls) {
-        return "the replica needs TLS; set TRIMTAB_TLS".to_owned();
+        return "the replica requires TLS; set TRIMTAB_TLS".to_owned();
     }
 
     let mut innermost: Option<&(dyn StdError + 'static)> = status.source();

@@ -1,7 +1,7 @@
-//! Reports the last calls to services that are no longer watched, also when the process ends.
+//! Flushes unreported load when a service is no longer watched or the process exits.
 //!
-//! When `main` returns, the runtime drops its tasks and its connections stop. So the report has a
-//! thread, a runtime and a connection of its own.
+//! Once `main` returns, the runtime drops its tasks and connections, so the final report uses its
+//! own thread, runtime and connection.
 
 use std::sync::Arc;
 use std::thread;
@@ -25,13 +25,13 @@ use crate::registry::replica_channel::ReplicaChannel;
 use crate::registry::replicas::{MESSAGE_BYTES_MAX, Replicas};
 use crate::registry::subscriptions::SharedSubscriptions;
 
-/// The time limit of a report. The end of the process waits for it.
+/// Timeout for sending a report, which bounds how long it can delay process exit.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The wait before a report. It limits the connections of a process that drops many balancers.
+/// Batching delay, so that dropping many balancers doesn't open a connection for each.
 const DELAY: Duration = Duration::from_secs(1);
 
-/// Sends the last reports of one client. Dropping it sends what is left, and blocks until then.
+/// Sends a client's final load reports. Dropping it blocks while any remaining load is flushed.
 pub(crate) struct FinalReporter {
     pub(crate) replicas: Replicas,
     pub(crate) caller: watch::Receiver<Arc<CallerInfo>>,
@@ -50,7 +50,7 @@ enum ReportError {
 }
 
 impl FinalReporter {
-    /// Runs until `stop`.
+    /// Sends a report whenever a watch ends, and a last one when `stop` is canceled.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let this = Arc::new(self);
         loop {
@@ -61,8 +61,8 @@ impl FinalReporter {
             let is_last = stop.run_until_cancelled(ended).await.is_none();
 
             let reports = Arc::clone(&this);
-            // A runtime that shuts down either waits for this closure or never starts it. The
-            // counts are taken inside, so that in the second case `drop` still finds them.
+            // During runtime shutdown, this closure either runs to completion or never starts. Take
+            // the counts inside it, so that `drop` can still send them if it never starts.
             let send = move || reports.send(&reports.subscriptions.take_loads(is_last));
             if spawn_blocking(send).await.is_err() || is_last {
                 return;
@@ -70,7 +70,7 @@ impl FinalReporter {
         }
     }
 
-    /// Blocks until a replica has the report, at most for [`TIMEOUT`].
+    /// Sends a report, blocking for up to [`TIMEOUT`].
     fn send(&self, loads: &[Arc<Loads>]) {
         let requests = final_report(&self.caller.borrow(), loads, Instant::now());
         if requests.is_empty() {
@@ -87,13 +87,13 @@ impl FinalReporter {
                 let retry = Retry::OnlyIfNotSent;
                 replicas.call("Watch", retry, TIMEOUT, attempt).await
             });
-            // To drop the runtime would wait for a lookup of a name that may still run.
+            // Dropping the runtime would block on any outstanding DNS lookup.
             runtime.shutdown_background();
             sent.map_err(ReportError::Call)
         };
 
-        // The report gets its own thread, because this one may belong to a runtime, and then cannot
-        // start another.
+        // Use a new thread, because this one may already be inside a runtime and runtimes can't
+        // nest.
         let sent = thread::scope(
             |scope| match thread::Builder::new().spawn_scoped(scope, send) {
                 Ok(thread) => thread.join().unwrap_or(Err(ReportError::Panicked)),
@@ -103,7 +103,7 @@ impl FinalReporter {
         if let Err(error) = sent {
             tracing::debug!(
                 error = error.to_string(),
-                "the last calls were not reported"
+                "failed to send the final load report"
             );
         }
     }
@@ -115,7 +115,7 @@ impl Drop for FinalReporter {
     }
 }
 
-/// Sends the requests of a watch stream. The replica ends the stream when it has handled them.
+/// Sends `requests` on a watch stream, and waits for the replica to process them and close it.
 async fn exchange(
     channel: ReplicaChannel,
     requests: Vec<WatchRequest>,

@@ -1,4 +1,4 @@
-//! One configured endpoint of the registry, and its current connection.
+//! A configured registry endpoint and its current connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,18 +16,18 @@ use crate::registry::replica_channel::{ReplicaChannel, replica_channel};
 use crate::tls::Credentials;
 use crate::user_agent::AGENT;
 
-/// The maximum number of requests that wait for a replica. After a much larger burst, the replica
-/// may close the connection.
+/// Maximum concurrent requests per replica. A much larger burst could make it close the connection.
 const REQUESTS_MAX: usize = 512;
 
-/// A replica that disappears without closing its connections is noticed within the sum of these two
-/// times. The replicas rely on it: they wait 8 seconds for the callers of a lost replica
-/// (`CLIENT_RECONNECT_WINDOW` in the server). That leaves 4 seconds to find another replica.
+/// HTTP/2 ping settings, which together detect an unresponsive replica within 4 seconds.
+///
+/// The registry waits 8 seconds for a failed replica's callers to reconnect
+/// (`CLIENT_RECONNECT_WINDOW` in the server), which leaves them 4 seconds to find another.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An endpoint of the registry. Behind a load balancer or a name, each connection can lead to
-/// another replica.
+/// A registry endpoint. If it's a load balancer or DNS name, each connection may reach a different
+/// replica.
 #[derive(Debug)]
 pub(super) struct Replica {
     settings: Endpoint,
@@ -43,7 +43,7 @@ struct CurrentChannel {
     channel: ReplicaChannel,
 }
 
-/// Why an endpoint is invalid. Each message reads on from the endpoint.
+/// Why an endpoint is invalid. Each message completes a sentence that starts with the endpoint.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EndpointError {
     #[error("has a scheme other than http")]
@@ -59,7 +59,7 @@ pub(super) enum EndpointError {
 }
 
 impl Replica {
-    /// Reads `host:port` or `http://host:port`.
+    /// Parses `host:port` or `http://host:port`.
     pub(super) fn parse(
         endpoint: &str,
         timeout: &Arc<ConnectTimeout>,
@@ -86,7 +86,7 @@ impl Replica {
         Ok(Self::new(settings, connector))
     }
 
-    /// The same endpoint, without a connection. It uses TLS if there are `credentials`.
+    /// Returns an unconnected copy of this endpoint, which uses TLS if `credentials` is set.
     pub(super) fn with_credentials(
         &self,
         credentials: Option<&Credentials>,
@@ -99,8 +99,8 @@ impl Replica {
 
     fn new(settings: Endpoint, connector: Connector) -> Self {
         let connector = Arc::new(connector);
-        // The generation selects the first address to try. It starts at a random value, so that
-        // processes spread over the addresses of a name.
+        // The generation selects which address is tried first, so randomize it to spread clients
+        // across a hostname's addresses.
         let generation = usize::from(rand::random::<u16>());
         let channel = lazy_channel(&settings, &connector, generation);
         Self {
@@ -113,12 +113,12 @@ impl Replica {
         }
     }
 
-    /// The endpoint as `host:port`.
+    /// Returns the endpoint as `host:port`.
     pub(super) fn endpoint(&self) -> &str {
         self.connector.authority.as_str()
     }
 
-    /// Whether the endpoint is `localhost` or a loopback address.
+    /// Returns `true` if the endpoint is `localhost` or a loopback address.
     pub(super) fn is_loopback(&self) -> bool {
         let authority = &self.connector.authority;
         match authority.as_str().parse::<SocketAddr>() {
@@ -127,15 +127,16 @@ impl Replica {
         }
     }
 
-    /// The channel for new requests, with its generation.
+    /// Returns the current generation and its channel.
     pub(super) fn channel(&self) -> (usize, ReplicaChannel) {
         let current = self.current();
         (current.generation, current.channel.clone())
     }
 
-    /// Replaces the channel of `generation`, so that the next request opens a new connection. The
-    /// old connection closes when its requests have ended. Returns false if that channel was
-    /// replaced before.
+    /// Replaces the channel so that the next request opens a new connection.
+    ///
+    /// Returns `false` if `generation` was already replaced. The old connection closes once its
+    /// requests complete.
     pub(super) fn replace_channel(&self, generation: usize) -> bool {
         let mut current = self.current();
         let is_current = current.generation == generation;
@@ -154,7 +155,7 @@ impl Replica {
     }
 }
 
-/// Creates a channel that connects with its first request.
+/// Creates a channel that connects on first use.
 fn lazy_channel(
     settings: &Endpoint,
     connector: &Arc<Connector>,

@@ -1,5 +1,4 @@
-//! Sends requests to the replicas of the registry, with failover. Repeats only requests that are
-//! safe to repeat.
+//! Sends requests to the registry, failing over between replicas when it's safe to retry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,52 +21,53 @@ use crate::registry::replica::Replica;
 use crate::registry::replica_channel::ReplicaChannel;
 use crate::tls::{self, Credentials};
 
-/// The endpoint of a replica that was started with default settings.
+/// The address that a replica listens on by default.
 pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:7070";
 
-/// The maximum size of a response in bytes, 64 MiB. The largest view of a service fits: 20,000
-/// instances with 16 MiB of metadata.
+/// Maximum response size (64 MiB), which fits the largest possible view: 20,000 instances with 16
+/// MiB of metadata.
 pub const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The default deadline of a request with all its attempts, 5 seconds. It is longer than an
-/// election.
+/// Default request timeout across all attempts (5 seconds), which is long enough to outlast a
+/// leader election.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number of endpoints.
 const ENDPOINTS_MAX: usize = 64;
 
-/// The number of replicas that a registry is assumed to have, even if it has fewer endpoints.
+/// Assume at least this many replicas, since one endpoint may front several.
 const REPLICAS_ASSUMED_MIN: usize = 3;
 
-/// The pause between two rounds over all replicas. It grows, so that waiting clients do not
-/// overload a registry that is starting.
+/// Backoff after trying every replica, so that waiting clients don't overload a registry that is
+/// starting up.
 const ROUND_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const ROUND_BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// How long to try while all endpoints refuse connections. It is long enough for a restart, and
-/// short enough to report a wrong address soon.
+/// How long to keep retrying when every endpoint refuses connections. This rides out a restart
+/// while still reporting a wrong address quickly.
 const REFUSED_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// The longest time limit of an attempt to connect. A replica allows no longer handshake.
+/// Cap on the connect timeout. Replicas abort handshakes that take longer anyway.
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
-/// The minimum time for an attempt of a request that only reads.
+/// Minimum per-attempt timeout for reads.
 const ATTEMPT_MIN: Duration = Duration::from_millis(250);
 
-/// The minimum time for an attempt of a change. A replica without a leader waits for the election
-/// before it answers. A shorter time would turn "not done" into "may have been done".
+/// Minimum per-attempt timeout for writes.
+///
+/// A leaderless replica waits for an election before responding. Timing out sooner would turn a
+/// definite failure into an unknown outcome.
 const CHANGE_ATTEMPT_MIN: Duration = Duration::from_millis(2_500);
 
-/// If no replica answers for this time, the list of revoked identities is dropped. The next replica
-/// sends it again.
+/// The revocation list is cleared if no replica responds for this long. The next replica to respond
+/// resends it.
 const FORGET_REVOKED_AFTER: Duration = Duration::from_secs(30);
 
-/// The replicas of one registry. Cheap to clone; clones share the connections and the current
-/// replica.
+/// A connection to a registry cluster, with failover between its replicas.
 ///
-/// Connects with the first request. Each failover opens a new connection, to the next address of a
-/// name. So one endpoint can stand for all replicas: a name with several addresses, or a TCP load
-/// balancer.
+/// Clones are cheap, and share both their connections and the choice of current replica.
+///
+/// Connections are opened lazily. Each failover opens a new one and rotates through the hostname's
+/// addresses, so a single DNS name or TCP load balancer can front the whole cluster.
 #[derive(Debug, Clone)]
 pub struct Replicas {
     inner: Arc<Inner>,
@@ -78,51 +78,52 @@ pub struct Replicas {
 #[derive(Debug)]
 struct Inner {
     replicas: Box<[Replica]>,
-    /// The position of the endpoint that gets the next request.
+    /// Index of the endpoint to use for the next request.
     current: AtomicUsize,
     connect_timeout: Arc<ConnectTimeout>,
-    /// The positions of the endpoints that timed out since the last response of any replica.
+    /// Indexes of the endpoints that have timed out since the last successful response.
     timed_out: Mutex<BTreeSet<usize>>,
-    /// Whether all endpoints refused connections for the last request. The next request then gives
-    /// up after one round, because instances and callers repeat their requests with a backoff.
+    /// Whether every endpoint refused the previous request's connections. If so, the next request
+    /// gives up after one round, since instances and callers retry with their own backoff.
     is_unavailable: AtomicBool,
-    /// `None`: connections have no TLS.
+    /// `None` for plaintext connections.
     credentials: Option<Credentials>,
-    /// The time of the first failover since a replica last answered.
+    /// When the first failover happened after the last successful response.
     unavailable_since: Mutex<Option<Instant>>,
 }
 
 /// Identifies a connection to a replica, for [`Replicas::fail_over`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionId {
-    /// The position of the endpoint in the list of replicas.
+    /// Index into the endpoint list.
     pub(crate) position: usize,
-    /// Tells the successive connections to that endpoint apart.
+    /// Distinguishes successive connections to the same endpoint.
     generation: usize,
 }
 
-/// One request, with all its attempts.
+/// State shared across a request's attempts.
 struct Request {
     name: &'static str,
     started: Instant,
     total_timeout: Duration,
-    /// The last error of each replica.
+    /// The last error from each endpoint.
     errors: Vec<Option<AttemptError>>,
-    /// Whether a replica and this process did not accept each other's certificates.
+    /// Whether any attempt failed TLS authentication.
     is_unauthenticated: bool,
-    /// Whether a replica may have made the change, although its response was lost.
+    /// Whether a write may have been applied even though its response was lost.
     may_be_processed: bool,
 }
 
 // === impl Replicas ===
 
 impl Replicas {
-    /// Reads a comma separated list of endpoints, each `host:port` or `http://host:port`. Opens no
-    /// connection. Call it within a Tokio runtime.
+    /// Parses a comma-separated list of `host:port` or `http://host:port` endpoints.
+    ///
+    /// This doesn't connect, but must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: there is no endpoint, there are more than 64, or an endpoint cannot be
-    /// read.
+    ///
+    /// Returns [`Error::Invalid`] unless the list contains 1 to 64 valid endpoints.
     pub fn parse(endpoints: &str) -> Result<Self, Error> {
         Self::new(
             endpoints
@@ -132,11 +133,11 @@ impl Replicas {
         )
     }
 
-    /// Like [`Replicas::parse`], from a list.
+    /// Like [`Replicas::parse`], but takes the endpoints from an iterator.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: there is no endpoint, there are more than 64, or an endpoint cannot be
-    /// read.
+    ///
+    /// Returns [`Error::Invalid`] unless there are 1 to 64 valid endpoints.
     pub fn new<I>(endpoints: I) -> Result<Self, Error>
     where
         I: IntoIterator,
@@ -148,7 +149,7 @@ impl Replicas {
             let endpoint = endpoint.as_ref();
             replicas.push(Replica::parse(endpoint, &connect_timeout).map_err(|rule| {
                 Error::Invalid(format!(
-                    "endpoint {endpoint:?} {rule}; write host:port, for example {DEFAULT_ENDPOINT}"
+                    "endpoint {endpoint:?} {rule}; use host:port, for example {DEFAULT_ENDPOINT}"
                 ).into())
             })?);
         }
@@ -156,8 +157,8 @@ impl Replicas {
         if replicas.is_empty() || replicas.len() > ENDPOINTS_MAX {
             return Err(Error::Invalid(
                 format!(
-                    "{} endpoints given; give 1 to {ENDPOINTS_MAX}, separated by commas, \
-                 for example {DEFAULT_ENDPOINT}",
+                    "expected 1 to {ENDPOINTS_MAX} comma-separated endpoints, such as \
+                     {DEFAULT_ENDPOINT}, but got {}",
                     replicas.len()
                 )
                 .into(),
@@ -178,15 +179,16 @@ impl Replicas {
         })
     }
 
-    /// Tries until the deadline, even while all endpoints refuse connections. Calls `on_retry` once
-    /// when no replica has answered for a second.
+    /// Makes requests retry until their timeout, even if every endpoint refuses connections.
+    ///
+    /// `on_retry` is called once per request, after a second without a response.
     #[must_use]
     pub fn persistent(mut self, on_retry: fn(&Error)) -> Self {
         self.on_retry = Some(on_retry);
         self
     }
 
-    /// Refuses replicas, instances and callers with these identities from now on, and no others.
+    /// Replaces the list of revoked identities, which applies to replicas, instances and callers.
     pub fn set_revoked(&self, revoked: &wire::RevokedIdentities) {
         if let Some(credentials) = &self.inner.credentials {
             tls::set_revoked(credentials, &revoked.identities);
@@ -198,15 +200,16 @@ impl Replicas {
         self.inner.unavailable_since.lock()
     }
 
-    /// Connects over TLS. The replicas must prove their identity.
+    /// Enables TLS, requiring each server to authenticate as a replica.
     #[cfg(feature = "_tls")]
     #[must_use]
     pub fn with_tls(self, credentials: &Credentials) -> Self {
         self.with_credentials(Some(credentials))
     }
 
-    /// The same replicas, with connections in the current runtime. A request ends after one round
-    /// if all of them refuse connections.
+    /// Returns a copy that opens its own connections on the current runtime.
+    ///
+    /// Its requests give up after one round if every endpoint refuses connections.
     pub(super) fn with_new_connections(&self) -> Self {
         let replicas = self.with_credentials(self.inner.credentials.as_ref());
         replicas.inner.is_unavailable.store(true, Ordering::Relaxed);
@@ -234,18 +237,19 @@ impl Replicas {
         }
     }
 
-    /// Whether all replicas run on this machine.
+    /// Returns `true` if every endpoint is a loopback address.
     pub(crate) fn are_on_loopback(&self) -> bool {
         self.inner.replicas.iter().all(Replica::is_loopback)
     }
 
-    /// The configured endpoints, 1 to 64, each as `host:port`.
+    /// Returns the 1 to 64 configured endpoints, each as `host:port`.
     pub fn endpoints(&self) -> impl Iterator<Item = &str> {
         self.inner.replicas.iter().map(Replica::endpoint)
     }
 
-    /// Starts with the replica at this position of the list, modulo its length. Processes with the
-    /// same list should use different positions.
+    /// Selects the endpoint to try first, wrapping around if `position` is out of range.
+    ///
+    /// Vary this between processes to spread them across the replicas.
     #[must_use]
     pub fn starting_at(self, position: usize) -> Self {
         self.inner
@@ -254,17 +258,18 @@ impl Replicas {
         self
     }
 
-    /// Sends a request to the current replica. If that fails, it tries the next replicas, until
-    /// `total_timeout`.
+    /// Sends a request to the current replica, failing over until `total_timeout` expires.
     ///
-    /// `attempt` makes the request on a channel. `request` is its name in errors. If a replica
-    /// cannot be reached, answers `UNAVAILABLE` or is overloaded, it has not processed the request.
-    /// Then the next replica is always tried. If a response is lost, `retry` decides.
+    /// `attempt` performs the RPC on a channel, and `request` names it in errors. The request is
+    /// always retried if a replica is unreachable, overloaded or returns `UNAVAILABLE`, since it
+    /// can't have been processed. `retry` controls what happens when a response is lost.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: no replica processed the request. [`Error::UnknownOutcome`]: a
-    /// replica may have processed it. [`Error::Unauthenticated`]: a certificate was refused, or
-    /// only one side uses TLS. For other errors, see [`Error::from_status`].
+    ///
+    /// - [`Error::Unavailable`] if no replica processed the request.
+    /// - [`Error::UnknownOutcome`] if a replica may have processed it.
+    /// - [`Error::Unauthenticated`] if a certificate was rejected or only one side uses TLS.
+    /// - Any other status from the replica, converted by [`Error::from_status`].
     pub async fn call<T, F, Fut>(
         &self,
         request: &'static str,
@@ -280,11 +285,13 @@ impl Replicas {
         result.map(|(response, _)| response)
     }
 
-    /// Like [`Replicas::call`], and also returns the connection that answered. Pass it to
-    /// [`Replicas::fail_over`] when the response is stale, or is a stream that breaks.
+    /// Like [`Replicas::call`], but also returns the connection that responded.
+    ///
+    /// Pass the connection to [`Replicas::fail_over`] if the response is stale or its stream fails.
     ///
     /// # Errors
-    /// The errors are those of [`Replicas::call`].
+    ///
+    /// See [`Replicas::call`].
     pub async fn open<T, F, Fut>(
         &self,
         request: &'static str,
@@ -314,8 +321,8 @@ impl Replicas {
                 let position = connection.position;
                 let remaining = request.remaining();
 
-                // A change is not sent to the same replica again with less than
-                // `CHANGE_ATTEMPT_MIN` left, because a timeout would make its outcome unknown.
+                // Don't retry a write on the same replica with less than `CHANGE_ATTEMPT_MIN` left,
+                // because a timeout would make its outcome unknown.
                 let is_retry = request.errors[position].is_some();
                 let is_late = retry == Retry::Idempotent && remaining < CHANGE_ATTEMPT_MIN;
                 if remaining.is_zero() || (is_retry && is_late) {
@@ -351,7 +358,7 @@ impl Replicas {
                             retry != Retry::ReadOnly && !was_not_processed(&status);
                     }
                     Disposition::Overloaded(wait) => {
-                        // The jitter keeps refused clients from returning together.
+                        // Add jitter so that rejected clients don't all retry together.
                         let wait = wait.mul_f64(rand::random_range(0.5..=1.5));
                         sleep(wait.min(request.remaining())).await;
                     }
@@ -365,13 +372,13 @@ impl Replicas {
                     }
                 }
 
-                // A timeout does not replace an earlier error of this replica, which says more.
+                // Keep this replica's earlier error, which is more informative than a timeout.
                 if !is_retry || status.code() != Code::DeadlineExceeded {
                     request.errors[position] = Some(attempt_error(endpoint, &status));
                 }
                 match disposition {
-                    // The connection to an overloaded replica is kept, because a new handshake
-                    // would add to its load.
+                    // Keep the connection to an overloaded replica, since a new handshake would add
+                    // to its load.
                     Disposition::Overloaded(_) => self.advance(position),
                     _ => self.fail_over(connection),
                 }
@@ -386,8 +393,9 @@ impl Replicas {
         }
     }
 
-    /// Pauses after a round in which no replica has answered. Returns whether the request gives up.
-    /// `on_retry` is taken and called once the request is late.
+    /// Backs off after every endpoint has failed, returning `true` if the request should give up.
+    ///
+    /// Calls `on_retry` at most once, after the request has been failing for `REFUSED_TIMEOUT`.
     async fn end_round(
         &self,
         request: &Request,
@@ -397,8 +405,8 @@ impl Replicas {
     ) -> bool {
         let was_unavailable = self.inner.is_unavailable.load(Ordering::Relaxed);
         let is_late = request.started.elapsed() >= REFUSED_TIMEOUT.min(request.total_timeout);
-        // A persistent request waits for replicas that are down, because they may come back. It
-        // does not wait after a refused certificate, which would be refused again.
+        // Persistent requests wait for replicas to come back up, but not after an authentication
+        // failure, which would just happen again.
         let is_persistent = self.on_retry.is_some() && !request.is_unauthenticated;
         let should_give_up = all_refused && !is_persistent && (was_unavailable || is_late);
 
@@ -412,8 +420,8 @@ impl Replicas {
             .is_unavailable
             .store(should_give_up, Ordering::Relaxed);
 
-        // A request that gives up after one round pauses too. Otherwise a caller that tries again
-        // at once would connect in a busy loop.
+        // Back off even when giving up after one round, so that immediate retries can't become a
+        // busy loop.
         if !should_give_up || was_unavailable {
             let delay = backoff.next(&mut rand::rng());
             sleep(delay.min(request.remaining())).await;
@@ -421,11 +429,11 @@ impl Replicas {
         should_give_up
     }
 
-    /// Waits for the response of the current replica, which may need a connection first.
+    /// Awaits one attempt on the current replica, including any time spent connecting.
     ///
-    /// The time limit is `base`, so that the first round passes silent replicas fast. A replica
-    /// that has timed out before may only be slow to connect, so it gets at least the time limit
-    /// for connecting. No limit is longer than `max`.
+    /// The timeout is normally `base`, which skips unresponsive replicas quickly. A replica that
+    /// has already timed out may just be slow to connect, so it gets at least the connect timeout.
+    /// Both are capped at `max`.
     pub(crate) async fn attempt<T>(
         &self,
         base: Duration,
@@ -463,7 +471,7 @@ impl Replicas {
         response
     }
 
-    /// The connection for new requests, and its channel.
+    /// Returns the current connection's ID and channel.
     pub(crate) fn channel(&self) -> (ConnectionId, ReplicaChannel) {
         let position = self.current();
         let (generation, channel) = self.inner.replicas[position].channel();
@@ -476,13 +484,15 @@ impl Replicas {
         )
     }
 
-    /// Sends no more requests on a connection, and makes the next endpoint the current one. Does
-    /// nothing if another request has left this connection already. Call it within a Tokio runtime.
+    /// Abandons a connection and moves on to the next endpoint.
+    ///
+    /// Has no effect if another request already failed over from it. Must be called within a Tokio
+    /// runtime.
     pub fn fail_over(&self, from: ConnectionId) {
         let since = *self.unavailable_since().get_or_insert_with(Instant::now);
         if since.elapsed() >= FORGET_REVOKED_AFTER {
-            // A replica with a stolen key may have said that all others are revoked. Unless the
-            // list is dropped, this process could never reach an honest replica again.
+            // An attacker with a stolen replica key could have told us that every other replica is
+            // revoked. Clear the list so that we aren't locked out permanently.
             self.set_revoked(&wire::RevokedIdentities::default());
         }
 
@@ -492,33 +502,31 @@ impl Replicas {
         }
     }
 
-    /// Makes the endpoint after `from` the current one, if `from` still is the current one.
+    /// Moves to the next endpoint if `from` is still the current one.
     fn advance(&self, from: usize) {
         let next = (from + 1) % self.len();
-        // The exchange fails if another request has moved on already, and its choice then stays.
+        // If another request already moved on, keep its choice.
         let _ =
             self.inner
                 .current
                 .compare_exchange(from, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Makes the replica at this position the current one.
     pub(crate) fn set_current(&self, position: usize) {
         self.inner.current.store(position, Ordering::Relaxed);
     }
 
-    /// The endpoint at this position.
     pub(crate) fn endpoint_at(&self, position: usize) -> &str {
         self.inner.replicas[position].endpoint()
     }
 
-    /// The number of endpoints, at least 1.
+    /// Returns the number of endpoints, which is at least 1.
     pub(crate) fn len(&self) -> usize {
         self.inner.replicas.len()
     }
 
-    /// The number of attempts after which all replicas count as tried. One endpoint can lead to
-    /// several replicas.
+    /// Returns how many attempts count as having tried every replica, allowing for endpoints that
+    /// front several.
     pub(crate) fn attempts_per_round(&self) -> usize {
         self.len().max(REPLICAS_ASSUMED_MIN)
     }
@@ -527,8 +535,10 @@ impl Replicas {
         self.inner.current.load(Ordering::Relaxed) % self.len()
     }
 
-    /// The error of a request that gives up. That a change may have been made matters most to the
-    /// caller, so this case comes first.
+    /// Builds the error for a request that has given up.
+    ///
+    /// An unknown outcome takes priority, since the application needs to know that its write may
+    /// have been applied.
     fn unavailable(&self, request: &Request) -> Error {
         let errors = AttemptErrors(request.errors.iter().flatten().cloned().collect());
         if request.may_be_processed {
@@ -559,9 +569,9 @@ impl Request {
     }
 }
 
-// === private parts ===
+// === helpers ===
 
-/// The time for one attempt. A request that may be repeated leaves time for another replica.
+/// Returns the timeout for one attempt. Retryable requests reserve time to try another replica.
 fn attempt_timeout(retry: Retry, remaining: Duration) -> Duration {
     match retry {
         Retry::ReadOnly => (remaining / 2).max(ATTEMPT_MIN).min(remaining),

@@ -1,4 +1,4 @@
-//! The subscriptions of a client, shared by its tasks.
+//! Shares a client's subscriptions between the watch task and its balancers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,28 +13,27 @@ use trimtab_proto::v1::WatchResponse;
 
 use crate::error::{AttemptErrors, Error};
 
-/// All watched services of one client. The watch stream updates them, and balancers read them.
+/// A client's watched services, updated by the watch stream and read by balancers.
 #[derive(Debug, Default)]
 pub(crate) struct SharedSubscriptions {
     state: Mutex<State>,
     /// Notified when a service is added or removed, or a balancer uses a new view.
     pub(crate) changed: Notify,
-    /// Notified when the watch of a service ends.
+    /// Notified when a service is no longer watched.
     pub(crate) ended: Notify,
-    /// The errors of the replicas, while TLS prevents a connection to the registry. They are sent
-    /// again after each failed attempt, which wakes `wait_for_auth_error`.
+    /// Per-replica errors while TLS authentication with the registry is failing. Republished after
+    /// every failed attempt to wake `wait_for_auth_error`.
     untrusted: watch::Sender<Option<AttemptErrors>>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     subscriptions: Subscriptions,
-    /// The newest state of each service, for tasks that wait for changes.
+    /// Broadcasts each service's latest state to its subscribers.
     published: BTreeMap<Arc<str>, watch::Sender<ViewState>>,
 }
 
-/// The subscription of one balancer. Dropping it ends the watch if no other balancer has a
-/// subscription.
+/// A balancer's subscription to a service. Dropping the last one ends the watch.
 #[derive(Debug)]
 pub(crate) struct Subscription {
     shared: Arc<SharedSubscriptions>,
@@ -50,7 +49,9 @@ impl SharedSubscriptions {
     /// Subscribes to a service.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: this client watches the maximum number of services.
+    ///
+    /// Returns [`Error::Invalid`] if the name is invalid or the client is watching too many
+    /// services.
     pub(crate) fn subscribe(self: &Arc<Self>, service: &Arc<str>) -> Result<Subscription, Error> {
         let mut state = self.lock();
         let subscriber = state.subscriptions.subscribe(service)?;
@@ -70,7 +71,7 @@ impl SharedSubscriptions {
         Ok(subscription)
     }
 
-    /// Calls a function with the subscriptions. It must not change views.
+    /// Calls `read` with the subscriptions locked.
     pub(crate) fn read<R>(&self, read: impl FnOnce(&Subscriptions) -> R) -> R {
         read(&self.lock().subscriptions)
     }
@@ -80,8 +81,9 @@ impl SharedSubscriptions {
         self.lock().subscriptions.take_loads(is_closing)
     }
 
-    /// Passes a response to the protocol, and publishes the view that it changes. Returns the
-    /// interval of load reports if the response sets it.
+    /// Passes a response to the protocol and publishes any resulting view change.
+    ///
+    /// Returns the load report interval if the response established the stream.
     pub(crate) fn on_response(
         &self,
         protocol: &mut WatchProtocol,
@@ -98,16 +100,16 @@ impl SharedSubscriptions {
         Ok(None)
     }
 
-    /// Sets whether TLS prevents a connection to the registry, and logs the start of that state.
+    /// Sets or clears the registry's TLS errors, logging a warning when they first appear.
     pub(crate) fn set_untrusted(&self, errors: Option<AttemptErrors>) {
         if self.untrusted.send_replace(errors.clone()).is_none()
             && let Some(errors) = errors
         {
-            tracing::warn!("no trusted connection to the registry, trying again{errors}");
+            tracing::warn!("TLS authentication with the registry failed{errors}; retrying");
         }
     }
 
-    /// Uses a cached view if the registry has sent nothing yet. Returns whether it does.
+    /// Installs a cached view and returns `true`, unless the registry has already responded.
     pub(crate) fn use_cached_view(&self, service: &str, cached: ViewState) -> bool {
         let mut state = self.lock();
         let is_used = state.subscriptions.use_cached_view(service, cached);
@@ -140,21 +142,21 @@ impl Subscription {
         &self.service
     }
 
-    /// The known state of the service. The channel closes when the last balancer of the service is
-    /// dropped.
+    /// Returns a receiver for the service's state, which closes when its last balancer is dropped.
     pub(crate) fn view_state(&self) -> watch::Receiver<ViewState> {
         self.view_state.clone()
     }
 
-    /// The error, while TLS prevents a connection to the registry.
+    /// Returns an error if TLS authentication with the registry is currently failing.
     pub(crate) fn untrusted(&self) -> Option<Error> {
         let errors = self.shared.untrusted.borrow().clone()?;
         let request = "Watch";
         Some(Error::Unauthenticated { request, errors })
     }
 
-    /// Waits until an attempt to connect fails because of TLS. Earlier attempts do not count: the
-    /// files may have changed.
+    /// Waits for the next TLS authentication failure.
+    ///
+    /// Earlier failures are ignored, because the certificate files may have been fixed since.
     pub(crate) async fn wait_for_auth_error(&self) -> Error {
         let mut attempts = self.shared.untrusted.subscribe();
         while attempts.changed().await.is_ok() {
@@ -169,7 +171,7 @@ impl Subscription {
         &self.loads
     }
 
-    /// Reports that this balancer uses the view for all further calls, so that it can be acked.
+    /// Reports that this balancer now routes with `revision`, so that it can be acked.
     pub(crate) fn view_applied(&self, revision: u64, source: Source) {
         let subscriptions = &mut self.shared.lock().subscriptions;
         subscriptions.view_applied(&self.service, self.subscriber, revision, source);

@@ -21,18 +21,18 @@ use crate::registry::replicas::{MESSAGE_BYTES_MAX, Replicas};
 use crate::registry::subscriptions::SharedSubscriptions;
 use crate::throttle::throttle_delay;
 
-/// The maximum number of messages that the transport has received but not sent. Further messages
-/// wait in order.
+/// Maximum messages buffered in the transport. Any others wait in the protocol's outbox.
 const SEND_BUFFER_SIZE: usize = 64;
 
-/// The maximum number of responses that are read before they are applied.
+/// Maximum responses to merge and apply in one batch.
 const RESPONSE_BATCH_SIZE: usize = 4_096;
 
-/// The time for a replica to read the last requests of a stream.
+/// How long a closing stream waits for the replica to read its last messages.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Holds the responses of a stream. When it is dropped, a task reads them until the replica ends
-/// the stream. To drop them at once would reset the stream, and lose a load report on its way.
+/// On drop, drains a stream's responses in the background until the replica closes it.
+///
+/// Dropping them directly would reset the stream and could lose a load report in transit.
 struct GracefulClose(Option<Streaming<wire::WatchResponse>>);
 
 impl Drop for GracefulClose {
@@ -46,10 +46,11 @@ impl Drop for GracefulClose {
     }
 }
 
-/// Runs a stream to its end.
+/// Runs a watch stream until it ends, and returns the reason.
 ///
 /// # Errors
-/// The stream could not be opened.
+///
+/// Fails if the stream can't be opened.
 pub(crate) async fn run(
     protocol: &mut WatchProtocol,
     subscriptions: &Arc<SharedSubscriptions>,
@@ -57,7 +58,7 @@ pub(crate) async fn run(
     channel: ReplicaChannel,
 ) -> Result<DisconnectReason, Status> {
     let (sender, receiver) = mpsc::channel(SEND_BUFFER_SIZE);
-    // Sends the first messages with the request that opens the stream.
+    // Queue the first messages so that they go out with the opening request.
     send_queued(protocol, subscriptions, &sender);
 
     let mut client = DiscoveryClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -73,7 +74,7 @@ pub(crate) async fn run(
     Ok(ended.await.unwrap_or_else(|reason| reason))
 }
 
-/// Passes requests to the transport while it has room for them.
+/// Moves queued messages to the transport until its buffer is full.
 fn send_queued(
     protocol: &mut WatchProtocol,
     subscriptions: &SharedSubscriptions,
@@ -87,8 +88,9 @@ fn send_queued(
     }
 }
 
-/// Sends requests and applies responses until the stream ends. `Ok` and `Err` both carry the reason
-/// for the end; `Err` exists so that `?` can pass on the reasons of `protocol`.
+/// Sends requests and applies responses until the stream ends.
+///
+/// `Ok` and `Err` mean the same thing here. The `Result` only exists to allow using `?`.
 async fn exchange(
     protocol: &mut WatchProtocol,
     subscriptions: &Arc<SharedSubscriptions>,
@@ -98,7 +100,7 @@ async fn exchange(
 ) -> Result<DisconnectReason, DisconnectReason> {
     let broken = |reason: &str| DisconnectReason::Broken(reason.to_owned());
     let opened = Instant::now();
-    // This interval is a placeholder until the welcome of the replica sets the real one.
+    // Placeholder until the replica's `Welcome` message provides the real interval.
     let mut reports = report_timer(OPEN_TIMEOUT);
     let mut responses = responses.ready_chunks(RESPONSE_BATCH_SIZE);
     let mut read_at = None;
@@ -111,7 +113,7 @@ async fn exchange(
             }
             batch = next_responses(&mut responses, read_at) => {
                 let Some(batch) = batch else {
-                    return Ok(broken("the replica ended the stream"));
+                    return Ok(broken("the replica closed the stream"));
                 };
 
                 let started = std::time::Instant::now();
@@ -138,17 +140,17 @@ async fn exchange(
             }
             _ = reports.tick(), if protocol.is_established() => {
                 subscriptions.read(|watched| protocol.report_load(watched, std::time::Instant::now()));
-                // The report is sent at once, because queued requests are lost if the stream ends.
+                // Flush the report now, since anything still queued is lost if the stream ends.
                 send_queued(protocol, subscriptions, &sender);
             }
-            // Waits for the transport only while there is nothing to read.
+            // Wait for send capacity inside the `select!`, so that backpressure never blocks reads.
             permit = sender.reserve(), if protocol.has_requests() => match permit {
                 Ok(permit) => {
                     if let Some(request) = subscriptions.read(|watched| protocol.next_request(watched)) {
                         permit.send(request);
                     }
                 }
-                Err(_) => return Ok(broken("the stream takes no more requests")),
+                Err(_) => return Ok(broken("the request stream was closed")),
             },
         }
     }
@@ -165,8 +167,8 @@ async fn next_responses<S: Stream + Unpin>(
     responses.next().await
 }
 
-/// The first report comes at a random time within the interval, because many processes may start
-/// together.
+/// Returns a load report timer with a random offset, so that processes that start together don't
+/// report in lockstep.
 fn report_timer(interval: Duration) -> Interval {
     let first = interval.mul_f64(rand::random_range(0.1..=1.0));
     let mut reports = interval_at(Instant::now() + first, interval);

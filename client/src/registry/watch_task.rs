@@ -1,4 +1,5 @@
-//! Keeps a watch stream open to one replica. Without a stream, the last views stay in use.
+//! Keeps a watch stream open, reconnecting as needed. The last views stay in use while
+//! disconnected.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -20,15 +21,15 @@ use crate::registry::replicas::Replicas;
 use crate::registry::subscriptions::SharedSubscriptions;
 use crate::registry::watch_stream;
 
-/// Consecutive connections that failed before a replica could answer.
+/// Consecutive connection attempts that failed before reaching a replica.
 #[derive(Default)]
 struct FailedConnections {
     count: usize,
-    /// The last error about TLS of each endpoint that had one.
+    /// The most recent TLS error from each endpoint that had one.
     untrusted: Vec<AttemptError>,
 }
 
-/// Runs until `stop`. There is no stream while no service is watched.
+/// Runs until `stop` is canceled, keeping a stream open only while services are being watched.
 pub(crate) async fn run(
     replicas: Replicas,
     mut caller: watch::Receiver<Arc<CallerInfo>>,
@@ -57,8 +58,8 @@ pub(crate) async fn run(
             let ended = tokio::select! {
                 ended = watch_stream::run(&mut protocol, &subscriptions, &replicas, channel)
                     .instrument(span.clone()) => ended,
-                // Only the first message of a stream names the release of the caller. So a change
-                // of the release needs a new stream.
+                // The caller's release is only sent in `Hello`, so changing it requires a new
+                // stream.
                 Ok(()) = caller.changed() => continue,
             };
 
@@ -85,10 +86,10 @@ pub(crate) async fn run(
 }
 
 impl FailedConnections {
-    /// Records the end of a stream. `error` is set if it could not be opened.
+    /// Records a stream's result. `error` is set if the stream couldn't be opened.
     fn record(&mut self, endpoint: &str, error: Option<&Status>) {
-        // Only errors of the transport have a source. Any other end shows that a replica was
-        // reached, so the count starts again.
+        // Only transport errors have a source. Anything else means that we reached a replica, so
+        // reset the count.
         let Some(status) = error.filter(|status| status.source().is_some()) else {
             *self = Self::default();
             return;
@@ -101,7 +102,7 @@ impl FailedConnections {
         }
     }
 
-    /// The errors about TLS, if there are any and all endpoints have failed.
+    /// Returns the TLS errors, if any, once every endpoint has failed.
     fn untrusted(&self, replicas: &Replicas) -> Option<AttemptErrors> {
         let all_failed = self.count >= replicas.attempts_per_round();
         (all_failed && !self.untrusted.is_empty()).then(|| AttemptErrors(self.untrusted.clone()))
@@ -111,19 +112,19 @@ impl FailedConnections {
 fn log(reason: &DisconnectReason, was_established: bool, replica: &str) {
     match reason {
         DisconnectReason::Idle => {}
-        DisconnectReason::GoingAway(_) => tracing::debug!(%replica, "the replica is stopping"),
-        DisconnectReason::MaxAge => tracing::debug!(%replica, "moving to another replica"),
+        DisconnectReason::GoingAway(_) => tracing::debug!(%replica, "the replica is shutting down"),
+        DisconnectReason::MaxAge => tracing::debug!(%replica, "watch stream reached its maximum age; reconnecting"),
         DisconnectReason::Stale | DisconnectReason::LostLeader => {
             tracing::debug!(%replica, "the replica has no leader")
         }
         DisconnectReason::ClusterMismatch => {
-            tracing::info!(%replica, "another cluster answers here, searching the known one");
+            tracing::info!(%replica, "the replica belongs to another cluster; looking for the original cluster");
         }
         DisconnectReason::Broken(reason) if was_established => {
-            tracing::info!(%replica, %reason, "the watch stream broke, the last views stay in use");
+            tracing::info!(%replica, %reason, "watch stream disconnected; using the last known views");
         }
         DisconnectReason::Broken(reason) => {
-            tracing::debug!(%replica, %reason, "no watch stream");
+            tracing::debug!(%replica, %reason, "failed to open the watch stream");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The interface of `enabled.rs` in a build without TLS. Each setting that needs TLS is an error.
+//! Stubs for builds without TLS. These mirror `enabled.rs`, and reject any setting that needs TLS.
 
 use std::future::{Pending, pending};
 use std::io;
@@ -13,7 +13,7 @@ use crate::tls::shared::{Accepted, ConnectError, PeerVerification};
 pub(crate) type ClientStream = TcpStream;
 pub(crate) type ServerStream = TcpStream;
 
-/// No value of this type exists, because [`load`] always fails.
+/// Uninhabited, because [`load`] always fails.
 #[derive(Debug, Clone)]
 pub(crate) enum Credentials {}
 
@@ -25,8 +25,8 @@ pub(crate) enum HandshakeError {}
 
 fn needs_feature(setting: &str) -> Error {
     Error::invalid(format!(
-        "{setting} is set, but this program was built without TLS. Enable the feature \
-         `tls-aws-lc` or `tls-ring` of trimtab-client"
+        "{setting} is set, but this application was built without TLS; enable trimtab-client's \
+         `tls-aws-lc` or `tls-ring` feature"
     ))
 }
 

@@ -25,15 +25,15 @@ use crate::tls::shared::{Accepted, ConnectError};
 
 mod instances;
 
-/// How often the certificate of an open connection is checked again.
+/// How often to revalidate the peer's certificate on an open connection.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Reads the certificate, the key and the CAs in a directory.
+/// Loads the certificate, key and CA bundle from a directory.
 pub(crate) fn load(directory: &Path) -> Result<Credentials, Error> {
     Credentials::load(directory, GRACE_MAX).map_err(Error::invalid)
 }
 
-/// Checks that callers accept this certificate as that of a server.
+/// Checks that the certificate is valid for server authentication.
 pub(crate) fn check_can_serve(credentials: &Credentials) -> Result<(), Error> {
     credentials
         .current_for_server()
@@ -41,14 +41,14 @@ pub(crate) fn check_can_serve(credentials: &Credentials) -> Result<(), Error> {
         .map_err(Error::invalid)
 }
 
-/// The identity of a service in this process's trust domain.
+/// Returns a service's SPIFFE ID in this process's trust domain.
 pub(crate) fn service_identity(credentials: &Credentials, service: &str) -> String {
     let own = credentials.current();
     let domain = own.identity().trust_domain().unwrap_or(TRUST_DOMAIN);
     format!("spiffe://{domain}/service/{service}")
 }
 
-/// Refuses peers with these identities from now on, and no others.
+/// Replaces the list of revoked peer identities.
 pub(crate) fn set_revoked(credentials: &Credentials, identities: &[String]) {
     credentials.set_revoked(identities.iter().map(|name| name.as_str().into()).collect());
 }
@@ -63,7 +63,7 @@ pub(crate) async fn connect_to_replica(
         return Ok(Either::Right(stream));
     };
 
-    // Only replicas have mappings of roles, and an empty list of them is always valid.
+    // Clients have no role mappings, and an empty list is always valid.
     let roles = RoleMapping::new(credentials.current().identity(), &[]).unwrap_or_default();
     let expected = Expected::Replica { roles, id: None };
 
@@ -74,12 +74,12 @@ pub(crate) async fn connect_to_replica(
     }
 }
 
-/// Wraps a connection to an instance that serves no TLS.
+/// Wraps a connection accepted by a plaintext instance.
 pub(crate) fn plaintext(stream: TcpStream) -> ServerStream {
     Either::Right(stream)
 }
 
-/// The socket of a connection from a caller.
+/// Returns an incoming connection's underlying socket.
 pub(crate) fn socket(stream: &ServerStream) -> &TcpStream {
     match stream {
         Either::Left(tls) => tls.get_ref().0.get_ref(),
@@ -93,7 +93,7 @@ pub(crate) async fn accept(
     credentials: Credentials,
     allow_plaintext: bool,
 ) -> io::Result<Accepted<ServerStream, impl Future<Output = ()>>> {
-    // Subscribed before the handshake, so that no revocation is missed.
+    // Subscribe before the handshake, so that no revocation is missed.
     let revoked = credentials.revoked();
 
     let options = AcceptOptions {
@@ -110,8 +110,8 @@ pub(crate) async fn accept(
     })
 }
 
-/// Returns when the caller could not connect again. A certificate can be revoked, expire, or lose
-/// its CA while the connection is open.
+/// Waits until the caller's certificate is no longer valid, because it was revoked, it expired or
+/// its CA was removed.
 async fn wait_until_rejected(
     chain: Option<CertificateChain>,
     credentials: Credentials,

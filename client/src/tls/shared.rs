@@ -1,13 +1,13 @@
-//! The types that are the same in builds with and without TLS.
+//! Types shared by builds with and without TLS.
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// What all instances of a service must prove, whatever the registry says.
+/// How a service's instances must authenticate, overriding what the registry says.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum PeerVerification {
-    /// A certificate that another CA has signed.
+    /// Require a certificate signed by a custom CA.
     CustomCa {
         file: PathBuf,
         /// The DNS name or IP address in the certificate.
@@ -16,12 +16,12 @@ pub(crate) enum PeerVerification {
     Identity(Arc<str>),
 }
 
-/// Why there is no connection to a replica. Nothing was sent.
+/// A failure to connect to a replica. No request was sent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// One side refused the certificate of the other, or the replica does not use TLS.
+    /// Either side rejected the other's certificate, or the replica doesn't use TLS.
     #[error("{0}")]
     #[cfg_attr(not(feature = "_tls"), allow(dead_code))]
     Untrusted(String),
@@ -30,8 +30,8 @@ pub(crate) enum ConnectError {
 /// A connection from a caller, after its handshake.
 pub(crate) struct Accepted<S, R> {
     pub(crate) stream: S,
-    /// The identity that the caller has proven. `None`: the connection has no TLS.
+    /// The caller's authenticated identity, or `None` on a plaintext connection.
     pub(crate) identity: Option<Arc<str>>,
-    /// A future that returns when the certificate of the caller is no longer accepted.
+    /// Resolves when the caller's certificate is no longer valid.
     pub(crate) rejected: R,
 }

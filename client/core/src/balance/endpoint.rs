@@ -1,4 +1,4 @@
-//! An instance as a caller sees it: its data from the view, its connection and its calls.
+//! Per-instance state in a caller: registry data, a connection and request statistics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,59 +13,59 @@ use crate::outcome::Outcome;
 use crate::sticky::Bucket;
 use crate::view::InstanceStatus;
 
-/// For ejection, a cancelled call counts as a failure if it lasted this many times the expected
-/// latency. Callers cancel calls at their own deadlines.
+/// Outlier detection treats a canceled request as a failure if it waited at least this multiple of
+/// the expected latency, because the application probably timed it out.
 const LATE_CANCEL_LATENCY_FACTOR: u32 = 8;
 
-/// A call that is cancelled earlier than this never counts as a failure.
+/// Requests canceled sooner than this never count as failures.
 const LATE_CANCEL_MIN: Duration = Duration::from_millis(100);
 
-/// The expected latency of an endpoint that has not answered yet.
+/// Latency assumed for an endpoint that hasn't responded yet.
 const LATENCY_DEFAULT: Duration = Duration::from_millis(125);
 
-/// The functions of a connection that balancing needs.
+/// The interface that the load balancer needs from a connection.
 pub trait Connection {
-    /// The address, `host:port`.
+    /// Returns the address as `host:port`.
     fn address(&self) -> &Arc<str>;
-    /// The state of the connection, and the load and results of its calls.
+    /// Returns the connection's state and request statistics.
     fn stats(&self) -> &Arc<EndpointStats>;
-    /// The state of the connection.
+    /// Returns the connection state.
     fn state(&self) -> ConnectionState {
         self.stats().state()
     }
-    /// Tries to connect now, without the rest of the backoff.
+    /// Skips any remaining backoff and tries to connect immediately.
     fn retry_now(&self);
-    /// Accepts no more calls. The connection closes when the calls in flight have ended.
+    /// Stops accepting requests, and closes the connection once in-flight requests complete.
     fn close(&self);
 }
 
-/// An instance of the newest view, with its connection. A new view replaces the endpoint and keeps
-/// the connection.
+/// An instance from the latest view, paired with its connection.
+///
+/// Endpoints are rebuilt for each view, but their connections are reused.
 #[derive(Debug)]
 pub struct Endpoint<C> {
-    /// The id of the instance, unique within the service.
+    /// The instance ID, which is unique within the service.
     pub id: Arc<str>,
-    /// The hash of the id. It is the same in every process.
+    /// Hash of the instance ID, stable across processes.
     pub(crate) id_hash: u64,
-    /// The group of the instance: the release that it runs.
+    /// The group (release) that the instance belongs to.
     pub group: Arc<str>,
-    /// The zone of the instance. Empty if it is not known.
+    /// The instance's zone, or empty if unknown.
     pub zone: Arc<str>,
     pub(crate) status: InstanceStatus,
     /// The metadata that the instance registered with.
     pub metadata: Arc<BTreeMap<String, String>>,
-    /// The identity that the certificate of the instance must prove. `None`: it serves plain text.
+    /// The identity expected in the instance's certificate, or `None` if it serves plaintext.
     pub tls_identity: Option<Arc<str>>,
     /// The connection to the instance's address.
     pub connection: Arc<C>,
     pub(crate) group_load: Arc<GroupLoad>,
-    /// Counters of calls to this instance. `None` unless the process counts calls for each
-    /// instance.
+    /// Request counters for this instance, if per-instance metrics are enabled.
     pub(crate) metrics: Option<RequestCounters>,
 }
 
 impl<C> Endpoint<C> {
-    /// The same endpoint, with calls that count in `group_load`.
+    /// Returns a copy of this endpoint that records its requests in `group_load`.
     pub(crate) fn with_group_load(&self, group_load: Arc<GroupLoad>) -> Self {
         Self {
             id: Arc::clone(&self.id),
@@ -83,23 +83,25 @@ impl<C> Endpoint<C> {
 }
 
 impl<C: Connection> Endpoint<C> {
-    /// The state of the connection, and the load and results of its calls.
+    /// Returns the connection's state and request statistics.
     pub fn stats(&self) -> &Arc<EndpointStats> {
         self.connection.stats()
     }
 
-    /// Whether the instance is registered as not ready.
+    /// Returns `true` if the instance is registered but not ready.
     pub fn is_starting(&self) -> bool {
         self.status == InstanceStatus::Starting
     }
 
-    /// Whether outlier detection has ejected the endpoint.
+    /// Returns `true` if outlier detection has ejected the endpoint.
     pub fn is_ejected(&self) -> bool {
         self.stats().outliers.is_ejected()
     }
 
-    /// Records the start of a call. [`Endpoint::request_ended`] must follow. A call that does not
-    /// follow the weights does not count for shares and rollouts.
+    /// Records the start of a request. Must be paired with [`Endpoint::request_ended`].
+    ///
+    /// If `follows_weights` is false, the request is excluded from observed traffic shares and
+    /// canary analysis.
     pub fn request_started(
         &self,
         request: Option<&request::Parts>,
@@ -117,22 +119,24 @@ impl<C: Connection> Endpoint<C> {
         self.group_load.track_upload(request, upload);
     }
 
-    /// Records that an attempt is retried after it has already ended as a failure.
+    /// Records a retry of an attempt that was already counted as a failure.
     pub fn request_retried(&self) {
         self.group_load.request_retried();
     }
 
-    /// Records the time from the start of a call to the response headers. Call it only if the
-    /// response is not a failure of the endpoint. The time after the headers depends on the
-    /// request, so it is not recorded.
+    /// Records the request's latency when its response headers arrive.
+    ///
+    /// Don't call this for a response that counts as an endpoint failure. Time spent streaming the
+    /// body is excluded, since it depends on the request.
     pub fn response_started(&self, request: &mut InFlightRequest, now: Instant) {
         self.group_load.response_started(&self.id, request, now);
         let latency = now.saturating_duration_since(request.started);
         self.stats().latency().record(now, latency);
     }
 
-    /// Makes some responses samples while a rollout compares the releases. Call it after
-    /// [`Endpoint::response_started`]. `random` returns a number from 0 to 1.
+    /// Offers a response to the sampler that collects response features during a rollout.
+    ///
+    /// Call this after [`Endpoint::response_started`]. `random` must return a number from 0 to 1.
     pub fn sample_response(
         &self,
         request: &mut InFlightRequest,
@@ -144,10 +148,11 @@ impl<C: Connection> Endpoint<C> {
             .sample_response(&self.group, request, head, now, random);
     }
 
-    /// Records the end of a call. Call it once for each call.
+    /// Records a request's outcome. Call this exactly once per request.
     ///
-    /// Returns whether the endpoint has just reached the limit of consecutive failures. Then call
-    /// [`EndpointSet::tick`](crate::balance::endpoint_set::EndpointSet::tick) soon.
+    /// Returns `true` if the endpoint just reached the consecutive failure limit, in which case
+    /// [`EndpointSet::tick`](crate::balance::endpoint_set::EndpointSet::tick) should run soon to
+    /// eject it.
     #[must_use = "the endpoint may have to be ejected"]
     pub fn request_ended(&self, request: &InFlightRequest, outcome: Outcome, now: Instant) -> bool {
         let outcome = request.attribute(outcome, now);
@@ -171,7 +176,7 @@ impl<C: Connection> Endpoint<C> {
         };
         let has_reached_failure_limit = stats.outliers.record(outcome_for_ejection);
 
-        // If the call had a response, `response_started` has recorded its latency.
+        // `response_started` already recorded the latency of requests that got a response.
         let has_failed = matches!(
             outcome,
             Outcome::Failure
@@ -194,7 +199,7 @@ impl<C: Connection> Endpoint<C> {
         has_reached_failure_limit
     }
 
-    /// The time after which a cancelled call counts as a failure.
+    /// Returns how long a request must have waited for its cancellation to count as a failure.
     fn late_cancel_threshold(&self, now: Instant) -> Duration {
         let is_idle = false;
         let latency = self

@@ -1,4 +1,4 @@
-//! Picks among the connected endpoints of one group.
+//! Load balancing across the connected endpoints within a group.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -14,31 +14,31 @@ use crate::balance::picker_state::EndpointGroupState;
 use crate::policy::Balancing;
 use crate::sticky::StickyKey;
 
-/// Round robin skips at most this many endpoints that disconnected after the picker was built. Then
-/// it picks any available endpoint.
+/// How many unavailable endpoints round robin skips before falling back to any available one.
+/// Endpoints can disconnect after the picker is built.
 const TURNS_SKIPPED_MAX: usize = 8;
 
-/// A retry uses the best of this many picks. If half of a group hangs, one retry in a thousand
-/// still goes to an endpoint that hangs.
+/// Number of picks that a retry compares. With five, only about one retry in a thousand goes to a
+/// hung endpoint when half the group is hung.
 const PICKS_PER_RETRY: usize = 5;
 
-/// Latencies that differ by less than this factor count as equal. Smaller differences are noise.
-/// With few calls, they would send all calls to one endpoint.
+/// Latencies within this factor of each other are treated as equal. At low request rates, acting on
+/// such noise would send all traffic to one endpoint.
 const LATENCY_TOLERANCE: f64 = 2.0;
 
-/// Marks an entry of the hash table whose endpoint takes no calls now.
+/// Sentinel for a hash table entry whose endpoint isn't currently in rotation.
 const NO_ENDPOINT: u16 = u16::MAX;
 
-/// The endpoints that take the calls of one group.
+/// The endpoints that serve a group's traffic.
 #[derive(Debug)]
 pub(crate) struct EndpointGroup<T> {
     name: Arc<str>,
     endpoints: Box<[GroupEndpoint<T>]>,
-    /// The endpoints in the caller's zone if that zone is preferred, and otherwise all endpoints.
+    /// Endpoints in the caller's zone, or all endpoints if zone-aware routing is off.
     local: Tier,
-    /// Endpoints that take the calls for which `local` has no capacity.
+    /// Endpoints that receive the traffic that exceeds the local tier's capacity.
     spillover: Option<Tier>,
-    /// The share of calls that `local` takes, from 0 to 1.
+    /// Fraction of traffic sent to `local`, from 0 to 1.
     local_share: f64,
     consistent_hash: Option<ConsistentHash>,
 }
@@ -47,27 +47,26 @@ pub(crate) struct EndpointGroup<T> {
 struct GroupEndpoint<T> {
     target: T,
     stats: Arc<EndpointStats>,
-    /// The capacity of the endpoint divided by the average capacity of the group.
+    /// Capacity relative to the group's average.
     relative_capacity: f64,
 }
 
 #[derive(Debug)]
 struct ConsistentHash {
-    /// The table contains all endpoints of the group, so that it does not change when connections
-    /// change.
+    /// Includes disconnected endpoints, so that connection changes don't reshuffle keys.
     table: Arc<Table>,
-    /// For each endpoint of the table, its position in [`EndpointGroup::endpoints`].
+    /// Maps the table's endpoint indexes to indexes in [`EndpointGroup::endpoints`].
     endpoints: Box<[u16]>,
 }
 
-/// Which calls of its group an endpoint takes.
+/// An endpoint's role in zone-aware routing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Locality {
-    /// Calls that stay in the caller's zone. Without zone preference: all calls.
+    /// Receives in-zone traffic. Every endpoint is local when zone-aware routing is off.
     Local,
-    /// Calls for which the caller's zone has no capacity.
+    /// Receives traffic that exceeds the capacity of the caller's zone.
     Spillover,
-    /// No calls, while other endpoints can take them.
+    /// Receives traffic only when the preferred endpoints are unavailable.
     Unused,
 }
 
@@ -87,7 +86,7 @@ impl<T> EndpointGroup<T> {
             Balancing::ConsistentHash => (true, false),
         };
 
-        // The hash table and the zones cover all candidates, including those that take no calls.
+        // The hash table and zone list include every candidate, even those out of rotation.
         let table_endpoints =
             uses_hash.then(|| group.candidates.iter().map(id_and_capacity).collect());
         let zones: Vec<Arc<str>> = match config.zone {
@@ -99,9 +98,8 @@ impl<T> EndpointGroup<T> {
             None => Vec::new(),
         };
 
-        // Slow start lowers the capacities only here, after the hash table has its input and the
-        // active endpoints are chosen. Otherwise it could put the group in panic, and each of its
-        // steps would move keys.
+        // Apply slow start only after collecting the hash table's input and selecting the active
+        // endpoints. Applied earlier, it could trigger panic mode, and every step would remap keys.
         let mut endpoints = group.into_active();
         for (_, candidate) in &mut endpoints {
             candidate.capacity *= candidate.slow_start_step;
@@ -151,7 +149,7 @@ impl<T> EndpointGroup<T> {
         &self.name
     }
 
-    /// Returns each endpoint with the calls that it takes.
+    /// Returns each endpoint with its role in zone-aware routing.
     pub(crate) fn localities(&self) -> impl Iterator<Item = (&T, Locality)> {
         let locality = |position| match &self.spillover {
             _ if self.local.contains(position) => Locality::Local,
@@ -176,7 +174,7 @@ impl<T> EndpointGroup<T> {
         Some(&picked.target)
     }
 
-    /// Returns the best of several picks, for a call that failed or waits at another endpoint.
+    /// Returns the best of several picks, for a retry or hedge.
     pub(crate) fn pick_for_retry(
         &self,
         key: Option<&StickyKey>,
@@ -214,8 +212,7 @@ impl<T> EndpointGroup<T> {
             _ => self.pick_from(&self.local, accepts, now, rng),
         };
 
-        // The picks above look at only some endpoints. The call must not go without an endpoint
-        // while another one could take it.
+        // The strategies above consider only a few endpoints, so scan the rest before giving up.
         picked.or_else(|| self.pick_any(accepts, rng))
     }
 
@@ -243,7 +240,7 @@ impl<T> EndpointGroup<T> {
         }
     }
 
-    /// Returns the first accepted endpoint from a random position, whatever its tier or load.
+    /// Scans from a random index and returns the first accepted endpoint, ignoring tier and load.
     fn pick_any(
         &self,
         accepts: impl Fn(&GroupEndpoint<T>) -> bool,
@@ -255,14 +252,15 @@ impl<T> EndpointGroup<T> {
     }
 }
 
-/// Returns the endpoint that should finish its next call first. This depends on its calls in flight
-/// relative to its capacity, and on its latency. Returns `first` if both are equal.
+/// Returns the endpoint expected to complete a new request sooner, or `first` on a tie.
+///
+/// The estimate combines latency with the number of in-flight requests per unit of capacity.
 fn less_loaded<'a, T>(
     first: &'a GroupEndpoint<T>,
     second: &'a GroupEndpoint<T>,
     now: Instant,
 ) -> &'a GroupEndpoint<T> {
-    // The 1 stands for the new call. Without it, the latencies of idle endpoints would not matter.
+    // Add 1 for the new request, so that latency still matters when both endpoints are idle.
     let queue = |endpoint: &GroupEndpoint<T>| {
         f64::from(endpoint.stats.in_flight()) / endpoint.relative_capacity + 1.0
     };
@@ -289,8 +287,9 @@ fn id_and_capacity<T>(candidate: &Candidate<T>) -> (u64, u32) {
 // === impl ConsistentHash ===
 
 impl ConsistentHash {
-    /// `candidates` has the id hash and the capacity of each endpoint of the group. `active` has
-    /// the endpoints that take calls, with their positions in `candidates`.
+    /// Builds the lookup from every candidate's `(id_hash, capacity)`.
+    ///
+    /// `active` lists the endpoints in rotation, each with its index in `candidates`.
     fn new<T>(
         candidates: Vec<(u64, u32)>,
         active: &[(usize, Candidate<T>)],
@@ -306,7 +305,7 @@ impl ConsistentHash {
         }
     }
 
-    /// Positions of endpoints, in the order in which the key prefers them.
+    /// Returns endpoint indexes in order of preference for `key`.
     fn preferences(&self, key: &StickyKey) -> impl Iterator<Item = usize> {
         let positions = self.table.preferences(key.hash());
         positions.filter_map(|position| Some(usize::from(*self.endpoints.get(position)?)))

@@ -1,4 +1,4 @@
-//! The endpoints of one service: follows views and connections, and builds pickers.
+//! Tracks a service's endpoints as views and connections change, and builds pickers from them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,38 +28,38 @@ use crate::view::{Group, Instance, InstanceStatus, View};
 mod report;
 mod rule_groups;
 
-/// Endpoints of one service by instance id, each with a connection.
+/// A service's endpoints and their connections, keyed by instance ID.
 #[derive(Debug)]
 pub struct EndpointSet<C> {
     service: Arc<str>,
     caller: Arc<CallerInfo>,
     loads: Arc<Loads>,
-    /// The newest view, as received.
+    /// The latest view, exactly as received.
     received: Arc<View>,
-    /// The cluster that sent the newest view. `None` if an earlier process cached the view.
+    /// The cluster that sent the latest view, or `None` if the view came from the disk cache.
     cluster: Option<u64>,
-    /// The newest view with the retained endpoints.
+    /// The latest view plus any retained endpoints.
     view: Arc<View>,
     retained: RetainedEndpoints,
     endpoints: Endpoints<C>,
     subset: SubsetSelector,
     outliers: OutlierDetector,
     slow_start: SlowStart,
-    /// The weight of each group in the newest picker, in basis points.
+    /// Group weights in the latest picker, in basis points.
     weights: Vec<(Arc<str>, u32)>,
     picker_state: PickerState,
-    /// The state of the picker of each group that a rule names.
+    /// Picker state for each group targeted by a rule.
     rule_states: BTreeMap<Arc<str>, PickerState>,
     unreachable: UnreachableGroups,
     metrics: EndpointSetMetrics,
-    /// The fallback state of the newest picker. It is kept to log changes.
+    /// The latest picker's fallback state, kept so that transitions can be logged.
     fallback: Option<Fallback>,
 }
 
 type Endpoints<C> = BTreeMap<Arc<str>, Arc<Endpoint<C>>>;
 
 impl<C: Connection> EndpointSet<C> {
-    /// Creates a set without endpoints.
+    /// Creates an empty set.
     pub fn new(caller: Arc<CallerInfo>, loads: Arc<Loads>, now: Instant) -> Self {
         Self {
             received: Arc::default(),
@@ -82,22 +82,23 @@ impl<C: Connection> EndpointSet<C> {
         }
     }
 
-    /// All endpoints that this process connects to.
+    /// Returns every endpoint that this process connects to.
     pub fn endpoints(&self) -> impl Iterator<Item = &Arc<Endpoint<C>>> {
         self.endpoints.values()
     }
 
-    /// The weight of each group in the newest picker, in basis points.
+    /// Returns the group weights in the latest picker, in basis points.
     pub fn weights(&self) -> &[(Arc<str>, u32)] {
         &self.weights
     }
 
-    /// Applies a new view. Endpoints that are still listed keep their connections. `connect` opens
-    /// connections to the new endpoints, by address and TLS identity.
+    /// Applies a new view, keeping the connections of endpoints that are still listed.
     ///
-    /// `cluster` is the cluster that sent the view, or `None` if an earlier process cached the
-    /// view. The addresses of a cached view may belong to other processes by now, so its endpoints
-    /// are not retained when the next view drops them.
+    /// `connect` is called with the address and TLS identity of each new endpoint.
+    ///
+    /// `cluster` identifies the cluster that sent the view, or is `None` for a view loaded from the
+    /// disk cache. Cached addresses may have been reassigned, so those endpoints aren't retained
+    /// when the next view drops them.
     pub fn apply_view(
         &mut self,
         view: Arc<View>,
@@ -105,8 +106,8 @@ impl<C: Connection> EndpointSet<C> {
         now: Instant,
         connect: impl FnMut(&Arc<str>, Option<&Arc<str>>) -> Arc<C>,
     ) {
-        // Each cluster counts its own revisions, so the known revision says nothing about a view of
-        // another cluster. Any reuse of an address that such a view reports counts as new.
+        // Revisions aren't comparable across clusters, so treat any address reuse reported by a
+        // different cluster as new.
         let known_revision = if cluster == self.cluster {
             self.received.revision
         } else {
@@ -123,7 +124,8 @@ impl<C: Connection> EndpointSet<C> {
                 service = &*self.service,
                 revision = view.revision,
                 retained,
-                "connected instances are not in the newest view, they are kept as a last resort"
+                "connected instances are missing from the latest view; keeping them as a last \
+                 resort"
             );
         }
 
@@ -138,8 +140,10 @@ impl<C: Connection> EndpointSet<C> {
         }
     }
 
-    /// Releases retained endpoints, updates the subset and detects outliers. Returns whether the
-    /// picker must be rebuilt for another reason than a change of connections.
+    /// Releases retained endpoints, refreshes subsets, detects outliers and advances slow start.
+    ///
+    /// Returns `true` if the picker needs rebuilding. Connection changes also require a rebuild,
+    /// but aren't reported here.
     pub fn tick(
         &mut self,
         now: Instant,
@@ -149,7 +153,7 @@ impl<C: Connection> EndpointSet<C> {
         let is_healthy = |instance: &Instance| is_healthy(&self.endpoints, instance);
         let released = self.retained.release(is_healthy, now);
         let has_subset = |group: &Group| self.subset_size(group).is_some();
-        // A subset replaces instances that have disconnected, so it can change without a new view.
+        // Subsets replace their disconnected instances, so they can change without a new view.
         if released || self.view.groups.iter().any(has_subset) {
             let view = self.retained.add_to(&self.received);
             self.set_endpoints(view, now, &mut connect);
@@ -160,15 +164,16 @@ impl<C: Connection> EndpointSet<C> {
         released || has_ejections || has_stepped
     }
 
-    /// The time of the next call to [`EndpointSet::tick`]. Call it earlier if a connection changes
-    /// or calls fail.
+    /// Returns when [`EndpointSet::tick`] is next due.
+    ///
+    /// Tick sooner if a connection changes state or an endpoint reaches its failure limit.
     pub fn next_tick(&self) -> Instant {
         let release = self.retained.next_release().into_iter();
         let times = release.chain(self.slow_start.next_step());
         times.fold(self.outliers.next_check(), Instant::min)
     }
 
-    /// Builds a picker from the view and the state of the connections.
+    /// Builds a picker from the current view and connection states.
     pub fn picker(&mut self, now: Instant, rng: &mut impl Rng) -> Picker<Arc<Endpoint<C>>> {
         let view = Arc::clone(&self.view);
         let caller = Arc::clone(&self.caller);
@@ -214,15 +219,16 @@ impl<C: Connection> EndpointSet<C> {
         picker
     }
 
-    /// Returns the counter for the calls to groups that cannot be reached, if there are any.
+    /// Returns a counter for requests intended for unreachable groups, or `None` if there are no
+    /// such groups.
     fn unreachable_counter(
         &mut self,
         fallback: &Fallback,
         now: Instant,
         rng: &mut impl Rng,
     ) -> Option<UnreachableCounter> {
-        // A group that has drained is unreachable on purpose, so its calls are not counted. The
-        // registry tolerates a drain too, but not in a report that arrives long after the drain.
+        // Skip drained groups, which are unreachable on purpose. The registry also allows for
+        // drains, but not when a report arrives long afterward.
         let mut groups = fallback.unreachable.clone();
         groups.retain(|group| !self.view.is_drained(group));
 
@@ -233,7 +239,7 @@ impl<C: Connection> EndpointSet<C> {
             .update(&groups, &weights, &self.loads, now, rng)
     }
 
-    /// Turns on the details that a rollout needs, while several groups have weight.
+    /// Enables the extra reporting that canary analysis needs while traffic is split across groups.
     fn configure_load_reports(&self) {
         let weighted = self.weights.iter().filter(|(_, weight)| *weight > 0);
         let is_split = weighted.count() > 1;
@@ -255,7 +261,7 @@ impl<C: Connection> EndpointSet<C> {
         self.loads.set_canary(canary, self.caller.reads_bodies);
     }
 
-    /// The endpoints of a group whose status allows calls, whether or not they are connected.
+    /// Returns the group's endpoints whose status allows traffic, connected or not.
     fn candidates(&self, group: &Group) -> Vec<Candidate<Arc<Endpoint<C>>>> {
         let candidate = |instance: &Instance| {
             let endpoint = self.endpoints.get(&instance.id)?;
@@ -280,9 +286,10 @@ impl<C: Connection> EndpointSet<C> {
             .collect()
     }
 
-    /// Returns for each instance of a group whether to connect to it. Without a subset, all
-    /// instances are selected. In a subset, another instance replaces a disconnected instance.
-    /// Connections beyond the size of the subset are subtracted from `spare`.
+    /// Returns one flag per instance in `group`, indicating whether to connect to it.
+    ///
+    /// Without subsetting, every instance is selected. With it, disconnected instances get
+    /// replacements, and connections beyond the subset size are deducted from `spare`.
     fn select(&self, group: &Group, endpoints: &Endpoints<C>, spare: &mut usize) -> Vec<bool> {
         let Some(size) = self.subset_size(group) else {
             return vec![true; group.instances.len()];
@@ -311,7 +318,7 @@ impl<C: Connection> EndpointSet<C> {
         self.subset.select(size, spare, &instances)
     }
 
-    /// The number of connections that the caller's limit still allows when each group has its
+    /// Returns how much of the caller's connection limit remains after filling every group's
     /// subset.
     fn spare_connections(&self) -> usize {
         let sizes = self
@@ -322,7 +329,7 @@ impl<C: Connection> EndpointSet<C> {
         self.caller.connections_max.saturating_sub(sizes.sum())
     }
 
-    /// The number of connected instances to have in a group. `None`: all.
+    /// Returns how many of the group's instances to connect to, or `None` for all of them.
     fn subset_size(&self, group: &Group) -> Option<usize> {
         let policy_max = self
             .view
@@ -330,9 +337,8 @@ impl<C: Connection> EndpointSet<C> {
             .subset_size
             .map_or(usize::MAX, |size| size.get() as usize);
 
-        // The groups share the caller's limit of connections. Groups with more weight take their
-        // connections first, and the name decides between equal weights. Each group gets at least
-        // one connection, because it could otherwise take no calls.
+        // Groups draw on a shared connection limit in descending order of weight, with ties broken
+        // by name. Every group gets at least one connection so that it can receive traffic.
         let has_priority =
             |other: &&Group| (other.weight, &group.name) > (group.weight, &other.name);
         let taken: usize = self
@@ -348,7 +354,7 @@ impl<C: Connection> EndpointSet<C> {
         (size < group.instances.len()).then_some(size)
     }
 
-    /// Replaces the endpoints with those of `view`, and closes connections that are not needed.
+    /// Rebuilds the endpoints from `view` and closes connections that are no longer needed.
     fn set_endpoints(
         &mut self,
         view: Arc<View>,
@@ -365,8 +371,8 @@ impl<C: Connection> EndpointSet<C> {
             let selected = self.select(group, &previous, &mut spare);
 
             for (instance, is_selected) in group.instances.iter().zip(selected) {
-                // A connection closes after its last call. A draining instance waits for its
-                // connections to close before it stops, so its connection must not be kept.
+                // A draining instance doesn't exit until its connections close, so close ours.
+                // In-flight requests still complete.
                 let is_wanted = is_selected && instance.status != InstanceStatus::Draining;
 
                 let mut known = previous.remove(&instance.id);
@@ -399,15 +405,16 @@ impl<C: Connection> EndpointSet<C> {
             }
         }
 
-        // The endpoints that are left over belong to instances that the view no longer lists.
+        // Any remaining endpoints are no longer in the view.
         for endpoint in previous.into_values() {
             endpoint.connection.close();
         }
     }
 
-    /// Returns the call counters of an instance, if this process counts calls for each instance.
-    /// The counters have the group as a label, so those of the `known` endpoint are kept only if
-    /// the instance is still in the same group.
+    /// Returns an instance's request counters, or `None` if per-instance metrics are disabled.
+    ///
+    /// The counters are labeled by group, so those in `known` are only reused if the instance's
+    /// group hasn't changed.
     fn instance_counters(
         &self,
         known: Option<&Endpoint<C>>,
@@ -426,7 +433,7 @@ impl<C: Connection> EndpointSet<C> {
             .then(|| RequestCounters::for_instance(&self.service, &group.name, &instance.id))
     }
 
-    /// Returns whether an endpoint was ejected, or an ejection ended.
+    /// Runs outlier detection and returns `true` if any ejection started or ended.
     fn detect_outliers(&mut self, now: Instant, rng: &mut impl Rng) -> bool {
         let hosts = self.endpoints.values().map(|endpoint| Host {
             id: &endpoint.id,
@@ -447,23 +454,23 @@ impl<C: Connection> EndpointSet<C> {
     }
 }
 
-/// Whether the instance has another address or TLS identity than the endpoint was connected to.
+/// Returns `true` if the instance's address or TLS identity has changed.
 fn has_moved<C: Connection>(endpoint: &Endpoint<C>, instance: &Instance) -> bool {
     *endpoint.connection.address() != instance.address
         || endpoint.tls_identity != instance.tls_identity
 }
 
-/// Returns the connection of `known`, for the endpoint that replaces it.
+/// Returns an existing endpoint's connection for use by its replacement.
 fn reuse_connection<C: Connection>(known: &Endpoint<C>, instance: &Instance) -> Arc<C> {
-    // Attempts to connect may have failed while the instance was not READY. Without a retry, it
-    // would get no calls until the backoff has passed.
+    // Connection attempts may have failed before the instance became ready. Skip the backoff so
+    // that it can start receiving traffic right away.
     if instance.status == InstanceStatus::Ready && known.status != InstanceStatus::Ready {
         known.connection.retry_now();
     }
     Arc::clone(&known.connection)
 }
 
-/// Whether the endpoint is connected to the process that the registry listed.
+/// Returns `true` if the endpoint is still connected to the process that the registry listed.
 fn is_healthy<C: Connection>(endpoints: &Endpoints<C>, instance: &Instance) -> bool {
     let endpoint = endpoints.get(&instance.id);
     endpoint

@@ -1,4 +1,4 @@
-//! State, load and results of one endpoint. Connections and calls update them, and picks read them.
+//! Per-endpoint statistics, updated by connections and requests and read by the picker.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
@@ -9,7 +9,9 @@ use serde::Serialize;
 use crate::balance::latency::LatencyAverage;
 use crate::balance::outlier_counters::OutlierCounters;
 
-/// The state of this process's connection to an instance. Only `Connected` takes calls.
+/// The state of this process's connection to an instance.
+///
+/// Requests are only sent in the `Connected` state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -22,11 +24,11 @@ pub enum ConnectionState {
     /// Unreachable, but likely to recover. Traffic fails over, and requests that have nowhere else
     /// to go wait for it.
     Reconnecting,
-    /// Unreachable, and not worth waiting for. Attempts continue with a backoff.
+    /// Unreachable, and requests don't wait for it. Connection attempts continue with backoff.
     Disconnected,
 }
 
-/// State, load and results of one endpoint.
+/// An endpoint's connection state, load and request outcomes.
 #[derive(Debug)]
 pub struct EndpointStats {
     state: AtomicU8,
@@ -42,7 +44,7 @@ const CONNECTED: u8 = ConnectionState::Connected as u8;
 const RECONNECTING: u8 = ConnectionState::Reconnecting as u8;
 
 impl ConnectionState {
-    /// Whether the instance counts toward its group's capacity.
+    /// Returns `true` if the instance counts toward its group's capacity.
     pub(crate) fn is_reachable(self) -> bool {
         match self {
             Self::Connecting | Self::Connected => true,
@@ -65,7 +67,7 @@ impl fmt::Display for ConnectionState {
 // === impl EndpointStats ===
 
 impl Default for EndpointStats {
-    /// Creates the state of an endpoint that is being connected, without a limit of streams.
+    /// Starts in the `Connecting` state, with no stream limit.
     fn default() -> Self {
         Self {
             state: AtomicU8::new(CONNECTING),
@@ -79,7 +81,7 @@ impl Default for EndpointStats {
 }
 
 impl EndpointStats {
-    /// The state of the connection.
+    /// Returns the connection state.
     pub fn state(&self) -> ConnectionState {
         match self.state.load(Ordering::Acquire) {
             CONNECTING => ConnectionState::Connecting,
@@ -89,8 +91,10 @@ impl EndpointStats {
         }
     }
 
-    /// Sets the state of the connection. A new connection may lead to another process, so it resets
-    /// the latency.
+    /// Sets the connection state.
+    ///
+    /// Entering `Connected` resets the latency estimate, since a different process may now be
+    /// listening at the address.
     pub fn set_state(&self, state: ConnectionState) {
         if state == ConnectionState::Connected {
             self.latency.reset();
@@ -100,36 +104,36 @@ impl EndpointStats {
         self.state.store(state as u8, Ordering::Release);
     }
 
-    /// Whether the endpoint is connected.
+    /// Returns `true` if the endpoint is connected.
     pub fn is_connected(&self) -> bool {
         self.state() == ConnectionState::Connected
     }
 
-    /// Whether the endpoint can take another call now: it is connected and has a free stream.
+    /// Returns `true` if the endpoint is connected and has a free stream for another request.
     pub fn is_available(&self) -> bool {
         self.is_connected() && self.free_streams.load(Ordering::Relaxed) > 0
     }
 
-    /// Sets the number of free streams: how many more calls the connection can carry now. Returns
-    /// the previous number.
+    /// Sets how many more concurrent requests the connection can carry, returning the old value.
     pub fn set_free_streams(&self, free: u32) -> u32 {
         self.free_streams.swap(free, Ordering::Relaxed)
     }
 
-    /// Whether the registry has listed the instance since the connection last
-    /// broke. A later connection may lead to another process.
+    /// Returns `true` if the registry has listed the instance since the last disconnect.
+    ///
+    /// Until it does, a new connection could be to an unrelated process at the same address.
     pub(crate) fn is_verified(&self) -> bool {
         self.is_verified.load(Ordering::Acquire)
     }
 
-    /// Records that the instance is in a view. `by_registry` is false if the view is from the disk
-    /// cache.
+    /// Records that a view lists the instance. `by_registry` is false for a view loaded from the
+    /// disk cache.
     pub(crate) fn set_listed(&self, by_registry: bool) {
         let is_verified = by_registry && self.state().is_reachable();
         self.is_verified.store(is_verified, Ordering::Release);
     }
 
-    /// The number of calls of this process in flight.
+    /// Returns the number of in-flight requests from this process.
     pub(crate) fn in_flight(&self) -> u32 {
         self.in_flight.load(Ordering::Relaxed)
     }
@@ -146,7 +150,7 @@ impl EndpointStats {
         &self.latency
     }
 
-    /// The expected latency. `None` before the first response.
+    /// Returns the expected latency, or `None` before the first response.
     pub(crate) fn expected_latency(&self, now: Instant) -> Option<Duration> {
         self.latency.get(now, self.in_flight() == 0)
     }

@@ -1,5 +1,5 @@
-//! Selects the groups that take calls: groups with weight, or other groups if none of these can be
-//! reached.
+//! Decides which groups receive traffic, falling back to unweighted groups when every weighted
+//! group is unreachable.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,30 +13,31 @@ use crate::view::GroupState;
 /// 100 percent in basis points.
 const TOTAL_BASIS_POINTS: u64 = 10_000;
 
-/// An endpoint is preferred if it is READY and not ejected. If the preferred endpoints have less
-/// than half of the connected capacity, the group is in panic: all connected endpoints take calls.
-/// This is Envoy's panic threshold.
+/// Sets the panic threshold to 50%, as in Envoy.
+///
+/// When preferred endpoints (ready and not ejected) make up less than half of a group's connected
+/// capacity, the group enters panic mode and uses every connected endpoint.
 const PANIC_DIVISOR: u64 = 2;
 
-/// An endpoint that may take calls.
+/// An endpoint that is eligible for traffic.
 #[derive(Debug)]
 pub(crate) struct Candidate<T> {
     pub(crate) target: T,
     pub(crate) stats: Arc<EndpointStats>,
-    /// The hash of the instance id. It is the same in every process.
+    /// Hash of the instance ID, stable across processes.
     pub(crate) id_hash: u64,
     pub(crate) zone: Arc<str>,
-    /// At least 1.
+    /// Always at least 1.
     pub(crate) capacity: u32,
-    /// The part of its capacity that gets calls, from 1 to [`STEPS`](super::slow_start::STEPS).
+    /// Capacity multiplier, which ramps from 1 to [`STEPS`](super::slow_start::STEPS).
     pub(crate) slow_start_step: u32,
-    /// Whether the instance is READY. Otherwise it is SUSPECT, or retained after a view dropped it.
+    /// False if the instance is suspect, or was retained after a view dropped it.
     pub(crate) is_ready: bool,
     pub(crate) is_ejected: bool,
     pub(crate) state: ConnectionState,
 }
 
-/// A group with the endpoints that may take its calls.
+/// A group and its eligible endpoints.
 #[derive(Debug)]
 pub(crate) struct CandidateGroup<T> {
     pub(crate) name: Arc<str>,
@@ -46,45 +47,47 @@ pub(crate) struct CandidateGroup<T> {
     pub(crate) candidates: Vec<Candidate<T>>,
 }
 
-/// Which groups take calls, and which groups with weight cannot be reached.
+/// A picker's fallback level, and the groups that are degraded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Fallback {
     pub(crate) level: FallbackLevel,
-    /// Groups with weight that cannot be reached. Other groups take their share.
+    /// Weighted groups that are unreachable. Their traffic is redistributed to other groups.
     pub(crate) unreachable: Vec<Arc<str>>,
-    /// Groups whose ejected and SUSPECT endpoints take calls too, because there are too few others.
+    /// Groups with so little healthy capacity that they also use ejected and suspect endpoints.
     pub(crate) in_panic: Vec<Arc<str>>,
 }
 
-/// The kind of groups that takes the calls. A level is used if no group of the levels before it can
-/// be reached, and the route's policy allows it.
+/// The kind of group that is receiving traffic.
+///
+/// Levels are listed in order of preference. Traffic goes to the first level that has a reachable
+/// group and is allowed by the route's policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum FallbackLevel {
     /// Groups with weight in the route.
     Weighted,
-    /// Groups that had weight before.
+    /// Groups that previously had weight.
     Standby,
-    /// Groups that never had weight.
+    /// Groups that have never had weight.
     Dark,
     /// Groups that are being torn down.
     Retiring,
-    /// Groups with the instances of another region.
+    /// Groups imported from another region.
     Remote,
-    /// No group can be reached.
+    /// No eligible group is reachable.
     Nothing,
 }
 
 impl fmt::Display for FallbackLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::Weighted => "calls go to groups with weight",
-            Self::Standby => "calls go to groups that had weight before",
-            Self::Dark => "calls go to groups that never had weight",
-            Self::Retiring => "calls go to groups that are being torn down",
-            Self::Remote => "calls go to another region",
-            Self::Nothing => "no instance can take calls",
+            Self::Weighted => "routing to weighted groups",
+            Self::Standby => "falling back to standby groups",
+            Self::Dark => "falling back to dark groups",
+            Self::Retiring => "falling back to retiring groups",
+            Self::Remote => "falling back to another region",
+            Self::Nothing => "no instances available",
         })
     }
 }
@@ -120,7 +123,7 @@ impl Fallback {
         fallback
     }
 
-    /// Whether the group takes calls.
+    /// Returns `true` if `group` receives traffic.
     pub(crate) fn uses<T>(&self, group: &CandidateGroup<T>) -> bool {
         self.level != FallbackLevel::Nothing && group.level() == self.level && group.is_reachable()
     }
@@ -130,7 +133,7 @@ impl Fallback {
     }
 }
 
-/// The levels that a policy allows, in order of preference.
+/// Returns the levels that `policy` allows, in order of preference.
 fn levels(policy: FallbackPolicy) -> &'static [FallbackLevel] {
     use FallbackLevel::{Dark, Remote, Retiring, Standby, Weighted};
     match policy {
@@ -140,7 +143,7 @@ fn levels(policy: FallbackPolicy) -> &'static [FallbackLevel] {
     }
 }
 
-/// Whether an endpoint that's allowed to receive traffic is connected, or may be soon.
+/// Returns `true` if any endpoint that may receive traffic is connected, or could be soon.
 pub(crate) fn should_wait<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> bool {
     groups
         .iter()
@@ -165,8 +168,10 @@ fn choose_level<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> Fall
 // === impl CandidateGroup ===
 
 impl<T> CandidateGroup<T> {
-    /// Whether an endpoint is connected or connecting. Connecting is brief, and counts because the
-    /// first group to connect would otherwise receive all traffic.
+    /// Returns `true` if any endpoint is connected or connecting.
+    ///
+    /// Connecting endpoints count so that the first group to connect doesn't briefly receive all
+    /// the traffic.
     pub(crate) fn is_reachable(&self) -> bool {
         self.candidates
             .iter()
@@ -184,8 +189,9 @@ impl<T> CandidateGroup<T> {
         }
     }
 
-    /// Whether the preferred endpoints are too few to take all calls of the group. A group without
-    /// a READY endpoint is not in panic.
+    /// Returns `true` if the preferred endpoints' capacity is below the panic threshold.
+    ///
+    /// Panic mode only applies to a group with at least one ready, connected endpoint.
     pub(crate) fn is_in_panic(&self) -> bool {
         let connected = || {
             self.candidates
@@ -202,9 +208,10 @@ impl<T> CandidateGroup<T> {
         connected().any(|candidate| candidate.is_ready) && preferred * PANIC_DIVISOR < total
     }
 
-    /// Returns the endpoints that take the group's calls, with their positions among all
-    /// candidates. These are the connected endpoints that are preferred. If the group is in panic
-    /// or has no READY endpoint, they are all connected endpoints.
+    /// Returns the endpoints to put in rotation, each with its index in `candidates`.
+    ///
+    /// Normally these are the connected endpoints that are ready and not ejected. In panic mode, or
+    /// when none is ready, every connected endpoint is used.
     pub(crate) fn into_active(self) -> Vec<(usize, Candidate<T>)> {
         let any_ready = self
             .candidates
@@ -221,7 +228,7 @@ impl<T> CandidateGroup<T> {
             .collect()
     }
 
-    /// The capacity of the endpoints that are connected or connecting.
+    /// Returns the total capacity of the connected and connecting endpoints.
     fn capacity(&self) -> u64 {
         self.candidates
             .iter()
@@ -241,8 +248,7 @@ impl<T> Candidate<T> {
     }
 }
 
-/// The weights for groups without weight in the route, in basis points: their shares of the
-/// capacity.
+/// Returns weights for fallback groups, in basis points and proportional to capacity.
 pub(crate) fn weights_by_capacity<T>(groups: &[CandidateGroup<T>]) -> Vec<u32> {
     let total: u64 = groups.iter().map(CandidateGroup::capacity).sum();
     let weight =

@@ -1,21 +1,21 @@
-//! Maps the hash buckets of sticky calls to groups.
+//! Maps sticky routing buckets to groups.
 
 use std::sync::Arc;
 
 use crate::sticky::{BUCKETS, Bucket};
 
-/// Intervals of buckets, in the route's order of buckets.
+/// Contiguous bucket ranges, laid out in the route's bucket order.
 #[derive(Debug, Default)]
 pub(crate) struct HashBuckets {
-    /// The end of each interval, exclusive, and the position of its group among the groups that
-    /// take calls.
+    /// Each range's exclusive end, and the index of the active group that owns it.
     intervals: Box<[(u16, usize)]>,
 }
 
 impl HashBuckets {
-    /// `groups` has the weight of each group, and its position among the groups that take calls.
-    /// The position is `None` for a group that takes no calls. Its interval is divided among the
-    /// other groups by weight, so that their own buckets do not move.
+    /// Assigns bucket ranges, given each group's weight and its index among the active groups.
+    ///
+    /// The index is `None` for a group that can't receive traffic. That group's range is split
+    /// among the others by weight, which leaves their existing buckets in place.
     pub(crate) fn new(groups: &[(u32, Option<usize>)]) -> Self {
         let active: Vec<(u32, usize)> = groups
             .iter()
@@ -37,7 +37,7 @@ impl HashBuckets {
         }
     }
 
-    /// The position of a bucket's group. `None` if no group takes calls.
+    /// Returns the index of the group that owns `bucket`, or `None` if no group is active.
     pub(crate) fn group_for_bucket(&self, bucket: Bucket) -> Option<usize> {
         let is_before = |(end, _): &(u16, usize)| *end <= bucket.number();
         let (_, group) = self
@@ -47,13 +47,13 @@ impl HashBuckets {
     }
 }
 
-/// The place of a group in the route's order of buckets. A group that is not in `order` comes last.
+/// Returns a group's position in the route's bucket order. Unlisted groups sort last.
 pub(crate) fn rank(order: &[Arc<str>], group: &str) -> usize {
     let position = order.iter().position(|name| **name == *group);
     position.unwrap_or(order.len())
 }
 
-/// Divides `begin..end` by weight. Returns the end of each part with its group.
+/// Splits `start..end` by weight, returning each subrange's end and its group.
 fn divide<G: Copy>(start: u16, end: u16, groups: &[(u32, G)]) -> Vec<(u16, G)> {
     let total_weight: u64 = groups.iter().map(|(weight, _)| u64::from(*weight)).sum();
     let mut cumulative = 0;

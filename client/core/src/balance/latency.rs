@@ -1,15 +1,15 @@
-//! The expected latency of an endpoint.
+//! Per-endpoint latency estimation.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// After this time a measurement has lost two thirds of its weight.
+/// Time constant of the moving average. A sample loses about two thirds of its weight in this time.
 const DECAY: Duration = Duration::from_secs(5);
 
-/// Exponentially weighted moving average of the latencies of one endpoint.
+/// An exponentially weighted moving average (EWMA) of an endpoint's latency, decayed by time.
 ///
-/// It averages over time. A peak-EWMA would take one slow response as the latency of the endpoint.
-/// With few calls, the endpoint would then get no calls for seconds.
+/// This is deliberately not a peak EWMA, which jumps on a single slow response. At low request
+/// rates, that would starve the endpoint of traffic for several seconds.
 #[derive(Debug, Default)]
 pub(crate) struct LatencyAverage(Mutex<Option<Average>>);
 
@@ -21,7 +21,7 @@ struct Average {
 }
 
 impl LatencyAverage {
-    /// Adds the latency of a response.
+    /// Records a response's latency.
     pub(crate) fn record(&self, now: Instant, latency: Duration) {
         let latency = latency.as_secs_f64();
         let mut guard = self.lock();
@@ -32,15 +32,15 @@ impl LatencyAverage {
         });
         average.samples = average.samples.saturating_add(1);
 
-        // The weight grows with the time since the last sample. It is at least 1 / samples, or the
-        // very first sample would dominate the average for seconds.
+        // A sample's weight grows with the time since the previous one. The floor of 1 / samples
+        // keeps the first sample from dominating the average for several seconds.
         let weight = (1.0 - average.decay(now)).max(1.0 / f64::from(average.samples));
         average.seconds += (latency - average.seconds) * weight;
         average.updated = average.updated.max(now);
     }
 
-    /// Adds the duration of a call that failed. It never lowers the average: an endpoint that fails
-    /// at once is not fast.
+    /// Records a failed request's duration if it exceeds the average, so that an endpoint can't
+    /// attract traffic by failing fast.
     pub(crate) fn record_failure(&self, now: Instant, duration: Duration) {
         let is_idle = false;
         if self
@@ -51,8 +51,9 @@ impl LatencyAverage {
         }
     }
 
-    /// Returns the average, or `None` before the first response. The average of an idle endpoint
-    /// decays, so that a slow endpoint is tried again.
+    /// Returns the average, or `None` before the first response.
+    ///
+    /// The average decays while the endpoint is idle, so a slow endpoint is eventually tried again.
     pub(crate) fn get(&self, now: Instant, is_idle: bool) -> Option<Duration> {
         let average = (*self.lock())?;
         let decay = if is_idle { average.decay(now) } else { 1.0 };
@@ -69,7 +70,7 @@ impl LatencyAverage {
 }
 
 impl Average {
-    /// The remaining weight of the average, from 1 to 0.
+    /// Returns the decay factor, which falls from 1 toward 0 as the average ages.
     fn decay(&self, now: Instant) -> f64 {
         let age = now.saturating_duration_since(self.updated);
         (-age.as_secs_f64() / DECAY.as_secs_f64()).exp()
@@ -85,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn lasting_change_counts_and_single_slow_response_does_not() {
+    fn average_tracks_sustained_changes_but_not_spikes() {
         let (latency, started) = (LatencyAverage::default(), Instant::now());
         let record = |from: u64, to: u64, latency_ms: u64| {
             for at in (from..to).step_by(50) {

@@ -1,5 +1,5 @@
-//! Divides the endpoints of a group into three parts: the caller's zone, zones with spare capacity,
-//! and the rest.
+//! Splits a group's endpoints into tiers for zone-aware routing: the caller's zone, zones with
+//! spare capacity, and the rest.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,34 +14,33 @@ use crate::balance::fallback::Candidate;
 use crate::balance::weighted_round_robin::{Order, WeightedRoundRobin};
 use crate::balance::zone_split::ZoneSplit;
 
-/// Fractional weights become whole numbers. The largest weight becomes this number.
+/// Spillover weights are scaled so that the largest has this value, then rounded to integers.
 const WEIGHT_SCALE: f64 = 1_000.0;
 
-/// Endpoints of a group that share calls by weight.
+/// A range of a group's endpoints that share traffic by weight.
 #[derive(Debug)]
 pub(crate) struct Tier {
-    /// The positions of the endpoints in the group.
+    /// Indexes into the group's endpoints.
     endpoints: Range<usize>,
-    /// Draws an endpoint by weight. `None` if there are no endpoints.
+    /// Distribution for weighted random picks, or `None` if the tier is empty.
     weights: Option<WeightedIndex<u64>>,
-    /// The turns of the endpoints. `None` unless the policy is round robin.
+    /// Only set when the balancing policy is round robin.
     round_robin: Option<Arc<WeightedRoundRobin>>,
 }
 
-/// How the endpoints of a group share its calls. Local endpoints come first, then the endpoints
-/// that take spillover.
+/// Per-endpoint weights for a group's local and spillover tiers, in endpoint order.
 #[derive(Debug)]
 pub(crate) struct LocalityWeights {
     pub(crate) local: Vec<u32>,
     pub(crate) spillover: Vec<u32>,
-    /// The share of calls that the local endpoints take, from 0 to 1.
+    /// Fraction of traffic sent to the local tier, from 0 to 1.
     pub(crate) local_share: f64,
 }
 
 // === impl Tier ===
 
 impl Tier {
-    /// `endpoints` has the id hash and weight of each endpoint.
+    /// Creates a tier starting at index `first`, given each endpoint's `(id_hash, weight)`.
     pub(crate) fn new(
         first: usize,
         endpoints: Vec<(u64, u32)>,
@@ -66,12 +65,12 @@ impl Tier {
         self.round_robin.is_some()
     }
 
-    /// The endpoint that has the next turn.
+    /// Returns the index of the next endpoint in round-robin order.
     pub(crate) fn next_turn(&self) -> Option<usize> {
         Some(self.endpoints.start + self.round_robin.as_ref()?.next()?)
     }
 
-    /// Draws two endpoints by weight. They differ if there are at least two.
+    /// Samples two endpoints by weight. They are distinct unless the tier has only one.
     pub(crate) fn sample_two(&self, rng: &mut impl Rng) -> Option<(usize, usize)> {
         let weights = self.weights.as_ref()?;
         let count = self.endpoints.len();
@@ -99,8 +98,10 @@ impl LocalityWeights {
         }
     }
 
-    /// Returns the weights for a caller in `zone`. `registered` has the zones of all endpoints of
-    /// the group. Sorts `endpoints`.
+    /// Returns the weights for a caller in `zone`, and sorts `endpoints` by tier.
+    ///
+    /// `registered` yields the zone of every endpoint in the group, including those out of
+    /// rotation.
     pub(crate) fn by_zone<T>(
         zone: &str,
         registered: impl Iterator<Item = Arc<str>>,
@@ -117,8 +118,7 @@ impl LocalityWeights {
         let weight =
             |candidate: &Candidate<T>| split.spillover_weight(&candidate.zone, candidate.capacity);
 
-        // A tier is a range of positions. So the local endpoints must come first, and the
-        // endpoints that take spillover next.
+        // Tiers are contiguous index ranges, so sort local endpoints first, followed by spillover.
         endpoints
             .sort_by_key(|(_, candidate)| Reverse((is_local(candidate), weight(candidate) > 0.0)));
 

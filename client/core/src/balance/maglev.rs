@@ -1,46 +1,51 @@
-//! Consistent hashing: a key stays with its endpoint, and few keys move when endpoints change.
+//! Maglev consistent hashing, which maps keys to endpoints and remaps few of them when the
+//! endpoints change.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
-/// The possible numbers of slots. They are primes, so that any step visits every slot.
+/// Available table sizes. They are prime so that any step size visits every slot.
 ///
-/// Up to 655 endpoints, a table has at least a hundred slots for each endpoint. That keeps their
-/// shares within about one percent of each other. Larger groups have the largest table (128 KiB).
-/// With 10,000 endpoints, an endpoint has six or seven slots.
+/// Groups of up to 655 endpoints get at least 100 slots per endpoint, which keeps their shares
+/// within about 1% of each other. Larger groups use the largest table (128 KiB), where 10,000
+/// endpoints get six or seven slots each.
 const SIZES: [u32; 8] = [251, 503, 1_009, 4_093, 8_191, 16_381, 32_749, 65_537];
 const SLOTS_PER_ENDPOINT: usize = 100;
 
-/// The maximum number of endpoints in a table. Larger groups have no table. A service may have
-/// 20,000 endpoints.
+/// Maximum endpoints per table, well above the limit of 20,000 per service. A larger group would
+/// get an empty table.
 const ENDPOINTS_MAX: usize = u16::MAX as usize;
 
-/// Random ids need about 11 probes for each slot. Ids can be chosen so that they have the same
-/// preferences, and need thousands. Beyond this limit, endpoints claim the free slots in order.
+/// Probe budget per slot when filling a table. Once it runs out, free slots are assigned
+/// sequentially.
+///
+/// Random IDs need about 11 probes per slot, but IDs crafted to collide could need thousands.
 const PROBES_PER_SLOT_MAX: u32 = 32;
 
-/// The lookup table of Maglev (D. E. Eisenbud and others, "Maglev: a fast and reliable software
-/// network load balancer", NSDI 2016, section 3.4).
+/// A Maglev lookup table.
 ///
-/// Each endpoint has an order of preference over the slots. The endpoints take turns to claim a
-/// free slot, in proportion to their capacity. Processes that know the same endpoints have the same
-/// table.
+/// Each endpoint ranks the slots in its own order, and endpoints take turns claiming free slots in
+/// proportion to their capacity. The same endpoints produce the same table in every process.
+///
+/// See D. E. Eisenbud et al., "Maglev: a fast and reliable software network load balancer", NSDI
+/// 2016, section 3.4.
 #[derive(Debug)]
 pub(crate) struct Table {
     endpoints: Box<[(u64, u32)]>,
     slots: Box<[u16]>,
 }
 
-/// An endpoint's order of preference.
+/// A cursor over the slots, in one endpoint's order of preference.
 struct Preference {
     next: u32,
     step: u32,
 }
 
 impl Table {
-    /// `endpoints` has the id hash and the capacity of each endpoint. No capacity is 0. Returns
-    /// `current` if it has the same endpoints.
+    /// Returns the table in `current`, rebuilding it first if the endpoints have changed.
+    ///
+    /// `endpoints` contains `(id_hash, capacity)` pairs. Capacities must be nonzero.
     pub(crate) fn reuse_or_rebuild(
         current: &mut Option<Arc<Self>>,
         endpoints: Vec<(u64, u32)>,
@@ -63,7 +68,7 @@ impl Table {
         }
     }
 
-    /// Positions of endpoints in the order in which a key prefers them, with repetitions.
+    /// Returns endpoint indexes in order of preference for a key's `hash`. Indexes may repeat.
     pub(crate) fn preferences(&self, hash: u64) -> impl Iterator<Item = usize> {
         let count = self.slots.len();
         let first = ((u128::from(hash) * count as u128) >> 64) as usize;
@@ -75,7 +80,7 @@ impl Table {
     }
 }
 
-/// Assigns each slot of a new table to an endpoint, by its position in `endpoints`.
+/// Builds the table's slots, each holding an index into `endpoints`.
 fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
     const FREE: u16 = u16::MAX;
 
@@ -91,7 +96,7 @@ fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
         })
         .collect();
 
-    // The endpoint with the fewest slots for its capacity claims the next slot.
+    // The endpoint with the fewest slots relative to its capacity claims the next one.
     let mut claims: BinaryHeap<_> = endpoints
         .iter()
         .enumerate()
@@ -162,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_have_slots_by_capacity() {
+    fn slots_are_proportional_to_capacity() {
         let mut uneven = endpoints(0..50);
         uneven[7].1 = 300;
         let table = Table::new(uneven.clone());
@@ -178,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_endpoint_moves_few_keys_of_others() {
+    fn removing_an_endpoint_remaps_few_other_keys() {
         for count in [5, 100, 1_000] {
             let all = Table::new(endpoints(0..count));
             let fewer = Table::new(endpoints((0..count).filter(|number| *number != 3)));
@@ -186,7 +191,7 @@ mod tests {
             let moved = (0..20_000)
                 .filter(|key| first(&all, *key) != gone && first(&all, *key) != first(&fewer, *key))
                 .count();
-            assert!(moved < 20_000 / 15, "{moved} of 20000 moved, of {count}");
+            assert!(moved < 20_000 / 15, "{moved} of 20000 keys moved with {count} endpoints");
         }
     }
 

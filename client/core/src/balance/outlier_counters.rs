@@ -1,17 +1,17 @@
-//! Counts the results of calls to one endpoint for outlier detection.
+//! Per-endpoint success and failure counters for outlier detection.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use crate::outcome::Outcome;
 use crate::policy::OutlierPolicy;
 
-/// Results of calls to one endpoint, and whether it is ejected.
+/// An endpoint's recent request outcomes and ejection status.
 #[derive(Debug)]
 pub(crate) struct OutlierCounters {
     consecutive_failures: AtomicU32,
-    /// The number of consecutive failures that ejects the endpoint. 0: never.
+    /// Consecutive failures that trigger an ejection, or 0 to disable the check.
     failure_limit: AtomicU32,
-    /// The number of successes in the current interval.
+    /// Successes in the current interval.
     successes: AtomicU32,
     failures: AtomicU32,
     is_ejected: AtomicBool,
@@ -30,9 +30,9 @@ impl Default for OutlierCounters {
 }
 
 impl OutlierCounters {
-    /// Counts a call that ended. Returns whether the endpoint has just reached the limit of
-    /// consecutive failures. A lost connection does not count, because a disconnected endpoint
-    /// takes no calls anyway.
+    /// Records an outcome, returning `true` if it just reached the consecutive failure limit.
+    ///
+    /// Lost connections aren't counted, because a disconnected endpoint is already out of rotation.
     pub(crate) fn record(&self, outcome: Outcome) -> bool {
         match outcome {
             Outcome::Success | Outcome::ClientError => {
@@ -62,8 +62,8 @@ impl OutlierCounters {
         self.is_ejected.store(true, Ordering::Relaxed);
     }
 
-    /// Ends the ejection. The next failure ejects the endpoint again. A success resets its
-    /// consecutive failures.
+    /// Returns the endpoint to rotation on probation: until a request succeeds, a single failure
+    /// ejects it again.
     pub(crate) fn half_open(&self) {
         let limit = self.failure_limit.load(Ordering::Relaxed);
         self.consecutive_failures
@@ -76,7 +76,7 @@ impl OutlierCounters {
         self.failure_limit.store(failures, Ordering::Relaxed);
     }
 
-    /// Successes and failures since the interval started.
+    /// Returns `(successes, failures)` for the current interval.
     pub(crate) fn interval(&self) -> (u32, u32) {
         let successes = self.successes.load(Ordering::Relaxed);
         (successes, self.failures.load(Ordering::Relaxed))
@@ -91,7 +91,7 @@ impl OutlierCounters {
         self.consecutive_failures.load(Ordering::Relaxed)
     }
 
-    /// The number of consecutive failures, if it is at its limit or above.
+    /// Returns the consecutive failure count if it has reached the limit.
     pub(crate) fn excess_failures(&self) -> Option<u32> {
         let limit = self.failure_limit.load(Ordering::Relaxed);
         let failures = self.consecutive_failures();

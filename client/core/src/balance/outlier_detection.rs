@@ -1,14 +1,14 @@
-//! Ejects endpoints that fail more calls than the rest of their group.
+//! Ejects endpoints that fail more often than the rest of their group.
 //!
-//! The rules are those of Envoy's outlier detection. Consecutive failures eject at once. A low
-//! success rate ejects at the end of an interval. Each ejection of an endpoint lasts longer than
-//! the previous ejection. There are two differences:
+//! As in Envoy's outlier detection, consecutive failures eject an endpoint immediately, a low
+//! success rate ejects it at the end of an interval, and repeated ejections last progressively
+//! longer. There are two differences:
 //!
-//! - An endpoint is compared with its own group. If a whole release is bad, its endpoints are not
-//!   ejected: the operator must see the failures.
-//! - After an ejection the first failure ejects again (half-open).
+//! - Success rates are only compared within a group. A uniformly bad release has no outliers, so
+//!   its failures stay visible to the operator.
+//! - An endpoint returns from ejection half-open, meaning that one more failure ejects it again.
 //!
-//! Slow endpoints are not ejected. Least-loaded balancing gives them fewer calls.
+//! Slow endpoints aren't ejected, since least-loaded balancing already sends them less traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,24 +22,23 @@ use crate::policy::OutlierPolicy;
 /// How often success rates are compared.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
 
-/// The maximum duration of an ejection, without the jitter. A longer first ejection in the policy
-/// raises it.
+/// Cap on an ejection's duration before jitter, unless the policy's base ejection time is longer.
 const EJECTION_MAX: Duration = Duration::from_secs(300);
 
-/// The maximum random extension of an ejection, as a part of its duration. So callers that ejected
-/// an endpoint together do not return to it together.
+/// Maximum jitter added to an ejection, as a fraction of its duration. Keeps callers from all
+/// returning to an endpoint at the same moment.
 const EJECTION_JITTER: f64 = 0.1;
 
-/// The minimum number of endpoints whose success rates are compared, and the minimum number of
-/// calls to each.
+/// Success rates are only compared when at least this many endpoints in a group have each handled
+/// `RATE_REQUESTS_MIN` requests in the interval.
 const RATE_ENDPOINTS_MIN: usize = 5;
 const RATE_REQUESTS_MIN: u32 = 100;
 
 /// An outlier's success rate is at least this many standard deviations below the mean.
 const RATE_STDEV_FACTOR: f64 = 1.9;
 
-/// An outlier's success rate is at least this far below the mean. If nearly all calls succeed, the
-/// deviation is close to 0.
+/// Minimum absolute gap between an outlier's success rate and the mean. This is needed because the
+/// standard deviation approaches 0 when nearly every request succeeds.
 const RATE_GAP_MIN: f64 = 0.05;
 
 /// An endpoint that may be ejected.
@@ -48,35 +47,34 @@ pub(crate) struct Host<'a> {
     pub(crate) id: &'a Arc<str>,
     pub(crate) group: &'a Arc<str>,
     pub(crate) counters: &'a OutlierCounters,
-    /// Whether the endpoint is READY and connected. Other endpoints take no calls, so they are not
-    /// ejected.
+    /// Whether the endpoint is ready and connected. Only serving endpoints can be ejected.
     pub(crate) is_serving: bool,
 }
 
-/// Ejections of the endpoints of one service.
+/// Tracks ejections for a service's endpoints.
 #[derive(Debug)]
 pub(crate) struct OutlierDetector {
-    /// The ejections of each endpoint, by its id.
+    /// Keyed by instance ID.
     ejections: BTreeMap<Arc<str>, Ejections>,
     interval_end: Instant,
 }
 
-/// Ejections of one endpoint.
+/// An endpoint's ejection history.
 #[derive(Debug, Default)]
 struct Ejections {
-    /// The number of recent ejections. Each interval with a success and without an ejection lowers
-    /// it by 1.
+    /// Number of recent ejections. Decremented after each interval in which the endpoint had a
+    /// success and wasn't ejected.
     count: u32,
-    /// The end of the current ejection.
+    /// When the current ejection expires.
     until: Option<Instant>,
 }
 
-/// An endpoint was ejected, or an ejection ended.
+/// The start or end of an ejection.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct EjectionChange {
     pub(crate) id: Arc<str>,
     pub(crate) group: Arc<str>,
-    /// The reason and the duration of the ejection. `None`: the ejection ended.
+    /// The reason and duration of a new ejection, or `None` if an ejection ended.
     pub(crate) ejected: Option<(EjectionReason, Duration)>,
 }
 
@@ -84,7 +82,7 @@ pub(crate) struct EjectionChange {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum EjectionReason {
     ConsecutiveFailures(u32),
-    /// The success rate of the endpoint, and the mean of its group.
+    /// The endpoint's success rate was too far below its group's mean.
     SuccessRate {
         observed: f64,
         mean: f64,
@@ -101,8 +99,9 @@ impl OutlierDetector {
         }
     }
 
-    /// The time of the next call to [`OutlierDetector::detect`]. Call it earlier if an endpoint
-    /// reaches the limit of consecutive failures.
+    /// Returns when [`OutlierDetector::detect`] is next due.
+    ///
+    /// Run it sooner if an endpoint reaches the consecutive failure limit.
     pub(crate) fn next_check(&self) -> Instant {
         let ends = self
             .ejections
@@ -111,7 +110,7 @@ impl OutlierDetector {
         ends.fold(self.interval_end, Instant::min)
     }
 
-    /// Ejects outliers, and ends ejections that are over.
+    /// Ends expired ejections, ejects new outliers and returns the changes.
     pub(crate) fn detect(
         &mut self,
         now: Instant,
@@ -153,9 +152,10 @@ impl OutlierDetector {
         changes
     }
 
-    /// Ends the ejections whose time is over, or whose endpoint no longer serves. If the policy is
-    /// disabled, it ends all ejections. It also passes the policy's limit of failures to the
-    /// counters.
+    /// Ends ejections that have expired or whose endpoint is no longer serving.
+    ///
+    /// Ends all of them if outlier detection is disabled. Also copies the policy's failure limit to
+    /// each endpoint's counters.
     fn end_ejections(
         &mut self,
         now: Instant,
@@ -187,9 +187,8 @@ impl OutlierDetector {
                 counters.half_open();
             }
 
-            // The counters decide whether an endpoint is ejected, and a new connection has new
-            // counters. The time of the old ejection is cleared, so that `next_check` does not
-            // return it.
+            // The counters are the source of truth for ejection, and a new connection starts with
+            // fresh ones. Clear the stale expiry so that `next_check` doesn't return it.
             if let Some(ejections) = ejections
                 && !counters.is_ejected()
             {
@@ -200,8 +199,8 @@ impl OutlierDetector {
         changes
     }
 
-    /// Resets the counts of calls. An endpoint that had a success and is not ejected has one
-    /// ejection forgiven, so that its next ejection is shorter.
+    /// Resets the interval counters and forgives one past ejection for each healthy endpoint, which
+    /// shortens its next ejection.
     fn start_interval(&mut self, hosts: &[Host<'_>]) {
         for host in hosts {
             let (successes, _) = host.counters.interval();
@@ -215,7 +214,7 @@ impl OutlierDetector {
         }
     }
 
-    /// Ejects the endpoint. Returns the duration of the ejection.
+    /// Ejects an endpoint and returns the ejection's duration.
     fn eject(
         &mut self,
         now: Instant,
@@ -250,8 +249,10 @@ impl EjectionChange {
     }
 }
 
-/// The number of further endpoints of each group that may be ejected. The policy sets the
-/// percentage. One endpoint may always be ejected, but never all.
+/// Returns how many more endpoints may be ejected from each group.
+///
+/// The limit is the policy's percentage with a minimum of one, but a group always keeps at least
+/// one serving endpoint.
 fn ejection_quotas<'a>(
     hosts: &[Host<'a>],
     policy: &OutlierPolicy,
@@ -280,7 +281,7 @@ fn ejection_quotas<'a>(
         .collect()
 }
 
-/// Endpoints whose success rate is far below that of their group.
+/// Returns the endpoints whose success rate is far below their group's mean.
 fn success_rate_outliers<'h, 'a>(hosts: &'h [Host<'a>]) -> Vec<(&'h Host<'a>, EjectionReason)> {
     let mut groups: BTreeMap<&Arc<str>, Vec<(&'h Host<'a>, f64)>> = BTreeMap::new();
     for host in hosts.iter().filter(|host| host.is_serving) {

@@ -1,4 +1,4 @@
-//! Picks the endpoint for one attempt of a call.
+//! Endpoint selection for first attempts, retries and hedges.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,21 +9,23 @@ use crate::balance::endpoint::Endpoint;
 use crate::balance::picker::Picker;
 use crate::sticky::{Affinity, Bucket};
 
-/// A call that failed at two endpoints of a group leaves the group if the group has at most this
-/// share of the calls. So calls survive a bad release in its first stages, and the retries of a
-/// large group do not overload a small group.
+/// After failing on two endpoints, a request is retried in another group if its own group has at
+/// most this share of traffic.
+///
+/// This lets requests survive a bad canary early in a rollout, while keeping a large group's
+/// retries from overloading a small group.
 const FAILOVER_SHARE_MAX: f64 = 0.5;
 
-/// The group of a call for which no endpoint is available yet.
+/// The group that a request is assigned to while it waits for an endpoint.
 #[derive(Debug)]
 pub enum GroupChoice {
-    /// The round robin selected the group, but no endpoint was available.
+    /// Round robin selected this group, but none of its endpoints was available.
     Turn(Arc<str>),
-    /// The call failed in the group. Retries do not take part in the round robin.
+    /// An earlier attempt failed. Retries don't advance the round robin between groups.
     Retry {
-        /// The group of the last attempt.
+        /// The group that handled the previous attempt.
         group: Arc<str>,
-        /// Whether the call failed at two endpoints or more.
+        /// Whether the request has failed on at least two endpoints.
         failed_twice: bool,
     },
 }
@@ -33,20 +35,20 @@ pub enum GroupChoice {
 pub struct PickContext {
     /// The revision of the view that was used.
     pub revision: u64,
-    /// When the call starts.
+    /// When the attempt started.
     pub started: Instant,
-    /// The bucket of a sticky call.
+    /// The request's bucket, if it's sticky.
     pub bucket: Option<Bucket>,
-    /// False for a retry or hedge in another group than the first attempt. Such calls are the
-    /// difficult calls of another release, so they must not count against this one.
+    /// False if a retry or hedge went to a different group than the first attempt. These requests
+    /// already had trouble on another release, so counting them would bias canary analysis.
     pub follows_weights: bool,
 }
 
-/// Picks an endpoint that is available now. If there is none, it stores the group for the next try
-/// in `choice`.
+/// Picks an available endpoint for a request's next attempt.
 ///
-/// `choice` is `None` for the first attempt of a call. `tried` has the endpoints of earlier
-/// attempts.
+/// `choice` starts out as `None`, and `tried` lists the endpoints used by earlier attempts. If no
+/// endpoint is available, this returns `None` and saves the selected group in `choice` for the next
+/// call.
 pub fn pick<'a, C>(
     picker: &'a Picker<Arc<Endpoint<C>>>,
     choice: &mut Option<GroupChoice>,
@@ -98,17 +100,20 @@ pub fn pick<'a, C>(
     };
 
     let endpoint = picker.pick(group, affinity.key.as_ref(), |_| true, now, rng);
-    // The call keeps its group while it waits. With a new turn for each try, a busy group would
-    // lose its share to the others.
+    // Pin the request to this group while it waits. Choosing again on every wakeup would shift a
+    // busy group's traffic to the other groups.
     if endpoint.is_none() {
         *choice = picker.group_name(group).cloned().map(GroupChoice::Turn);
     }
     endpoint.map(|endpoint| (endpoint, context(endpoint)))
 }
 
-/// Picks the endpoint for a retry. `preferred_group` is the group of the call. The order of preference is: an
-/// untried endpoint of `preferred_group` unless `switch_group` is set, an untried endpoint of another group, an
-/// untried endpoint of `preferred_group`, and at last an endpoint that was tried before.
+/// Picks an endpoint for a retry, using the first of these that is available:
+///
+/// 1. An untried endpoint in `preferred_group`, unless `switch_group` is set.
+/// 2. An untried endpoint in another group.
+/// 3. An untried endpoint in `preferred_group`.
+/// 4. An endpoint that was already tried.
 fn pick_for_retry<'a, C>(
     picker: &'a Picker<Arc<Endpoint<C>>>,
     preferred_group: Option<usize>,

@@ -1,7 +1,7 @@
-//! Picks the group and the endpoint of the next call.
+//! Selects a group and an endpoint for each request.
 //!
-//! A picker is built when a view or a connection changes. After that it is read-only, and all calls
-//! share it.
+//! Pickers are immutable snapshots shared by all requests. A new one is built whenever the view or
+//! a connection changes.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,25 +22,25 @@ use crate::balance::weighted_round_robin::{Order, WeightedRoundRobin};
 use crate::sticky::{Affinity, Bucket, StickyKey};
 use crate::view::View;
 
-/// Selects endpoints for calls. Immutable. `T` is the type of an endpoint.
+/// An immutable routing snapshot that selects endpoints of type `T`.
 #[derive(Debug)]
 pub struct Picker<T> {
-    /// The groups that take calls, in the order of their names.
+    /// The groups that receive traffic, sorted by name.
     groups: Box<[EndpointGroup<T>]>,
-    /// Divides the calls that are not sticky between `groups`. `None` before the first view.
+    /// Splits non-sticky traffic across `groups`. `None` before the first view.
     round_robin: Option<Arc<WeightedRoundRobin>>,
     buckets: HashBuckets,
     fallback: Fallback,
     should_wait: bool,
-    /// Counts the calls that the weights give to unreachable groups. `None` while all groups with
-    /// weight can be reached.
+    /// Counts requests intended for unreachable groups. `None` while every weighted group is
+    /// reachable.
     unreachable: Option<UnreachableCounter>,
-    /// Each group that a rule names has a picker with only that group.
+    /// A single-group picker for each group targeted by a rule.
     rule_groups: Box<[(Arc<str>, Picker<T>)]>,
     source: PickerSource<T>,
 }
 
-/// What a picker was built from, for `explain`.
+/// The inputs that a picker was built from, kept for `explain`.
 #[derive(Debug)]
 pub(crate) struct PickerSource<T> {
     pub(crate) view: Arc<View>,
@@ -48,9 +48,9 @@ pub(crate) struct PickerSource<T> {
     pub(crate) endpoints: Box<[T]>,
 }
 
-/// A group with weight, which owns an interval of the hash buckets.
+/// A weighted group, which owns a range of buckets.
 struct BucketOwner {
-    /// The place of the group in the route's order of buckets.
+    /// Position in the route's bucket order.
     rank: usize,
     weight: u32,
     accepts_requests: bool,
@@ -72,8 +72,10 @@ impl<T> Default for Picker<T> {
 }
 
 impl<T> Picker<T> {
-    /// Builds a picker. `groups` must be sorted by name. `state` carries round robins and hash
-    /// tables from one picker to the next, so that they continue if their items are the same.
+    /// Builds a picker from `groups`, which must be sorted by name.
+    ///
+    /// `state` carries round-robin schedules and hash tables over from the previous picker. They
+    /// are reused if their members haven't changed.
     pub(crate) fn new(
         groups: Vec<CandidateGroup<T>>,
         config: &PickerConfig<'_>,
@@ -83,8 +85,8 @@ impl<T> Picker<T> {
         let fallback = Fallback::new(&groups, config.fallback);
         let should_wait = should_wait(&groups, config.fallback);
 
-        // Groups that cannot be reached stay in this list. They keep their intervals of buckets, so
-        // that the sticky calls of the other groups do not move.
+        // Unreachable groups keep their bucket ranges, so that sticky requests to other groups
+        // aren't remapped.
         let route: Vec<BucketOwner> = groups
             .iter()
             .filter(|group| group.weight > 0)
@@ -103,8 +105,7 @@ impl<T> Picker<T> {
                 (weights, hash_buckets(route.into_iter()))
             }
             _ => {
-                // Fallback groups have no weight in the route, so their capacities divide the
-                // calls.
+                // Fallback groups have no weight in the route, so split traffic by capacity.
                 let weights = weights_by_capacity(&active);
                 let buckets = hash_buckets(weights.iter().map(|weight| BucketOwner {
                     rank: 0,
@@ -157,8 +158,10 @@ impl<T> Picker<T> {
         }
     }
 
-    /// The picker for a call, and the text of the rule that selected it. A rule selects a picker
-    /// that has only its group, so retries stay there. Calls without a request match no rule.
+    /// Returns the picker to use for `request`, and the text of the matching rule, if any.
+    ///
+    /// A rule's picker contains only the rule's target group, so retries stay in that group. No
+    /// rule matches when `request` is `None`.
     #[inline]
     pub fn for_request(&self, request: Option<&request::Parts>) -> (&Self, Option<&str>) {
         if !self.rule_groups.is_empty()
@@ -170,15 +173,16 @@ impl<T> Picker<T> {
         (self, None)
     }
 
-    /// The group to which a rule sends this call now.
+    /// Returns the group that a rule currently routes `request` to, if any.
     pub fn rule_group(&self, request: &request::Parts) -> Option<Arc<str>> {
         self.by_rule(request)?;
         Some(Arc::clone(&self.source.view.rules.find(request)?.group))
     }
 
-    /// The picker and the text of the rule that matches a request. Returns `None` if the call must
-    /// follow the weights: no rule matches, or the rule allows a fallback and its group cannot take
-    /// calls.
+    /// Returns the picker and text for the rule that matches `request`.
+    ///
+    /// Returns `None` if the request should be routed by weight, either because no rule matches or
+    /// because the rule's group is unavailable and the rule allows fallback.
     fn by_rule(&self, request: &request::Parts) -> Option<(&Self, &str)> {
         let rule = self.source.view.rules.find(request)?;
         let picker = self.rule_picker(&rule.group)?;
@@ -189,15 +193,17 @@ impl<T> Picker<T> {
         Some((picker, &rule.text))
     }
 
-    /// The picker for the calls that rules send to a group.
+    /// Returns the picker for requests that rules route to `group`.
     pub(crate) fn rule_picker(&self, group: &str) -> Option<&Self> {
         let (_, picker) = self.rule_groups.iter().find(|(name, _)| **name == *group)?;
         Some(picker)
     }
 
-    /// Counts a call for the load report, if the weights give it to a group that cannot be reached.
-    /// Call it once for each call, before the first pick. `now` is called only while there is such
-    /// a group.
+    /// Counts the request in the load report if the weights would have routed it to an unreachable
+    /// group.
+    ///
+    /// Call this once per request, before the first pick. `now` is only evaluated while a group is
+    /// unreachable.
     pub fn count_if_unreachable(
         &self,
         request: Option<&request::Parts>,
@@ -215,7 +221,7 @@ impl<T> Picker<T> {
         &self.source
     }
 
-    /// The revision of the view; 0 before the first.
+    /// Returns the view's revision, or 0 before the first view.
     pub fn revision(&self) -> u64 {
         self.source.view.revision
     }
@@ -224,23 +230,25 @@ impl<T> Picker<T> {
         &self.fallback
     }
 
-    /// Which kind of groups takes calls.
+    /// Returns the kind of group that is receiving traffic.
     pub fn fallback_level(&self) -> FallbackLevel {
         self.fallback.level
     }
 
-    /// Whether a request that finds no endpoint should wait rather than fail: there's no view yet,
-    /// a connection is being opened, or all streams are in use.
+    /// Returns `true` if a request that finds no endpoint should wait rather than fail.
+    ///
+    /// Waiting makes sense before the first view, while a connection is being opened, or when all
+    /// streams are in use.
     pub fn should_wait(&self) -> bool {
         self.should_wait
     }
 
-    /// All endpoints that this process connects to.
+    /// Returns every endpoint that this process connects to.
     pub fn endpoints(&self) -> &[T] {
         &self.source.endpoints
     }
 
-    /// Whether an endpoint of this group that satisfies `predicate` takes calls.
+    /// Returns `true` if `group` has an endpoint in rotation that satisfies `predicate`.
     pub fn can_pick(&self, group: &str, predicate: impl Fn(&T) -> bool) -> bool {
         self.position(group).is_some_and(|group| {
             self.localities(group)
@@ -248,12 +256,12 @@ impl<T> Picker<T> {
         })
     }
 
-    /// The group that has the next turn. `None` if no group takes calls.
+    /// Returns the next group in round-robin order, or `None` if no group receives traffic.
     pub(crate) fn next_group(&self) -> Option<usize> {
         self.round_robin.as_ref()?.next()
     }
 
-    /// The group of a sticky call. `None` if no group takes calls.
+    /// Returns the group that owns `bucket`, or `None` if no group receives traffic.
     pub(crate) fn group_for_bucket(&self, bucket: Bucket) -> Option<usize> {
         self.buckets.group_for_bucket(bucket)
     }
@@ -262,21 +270,21 @@ impl<T> Picker<T> {
         self.groups.get(group).map(EndpointGroup::name)
     }
 
-    /// The position of a group that takes calls.
+    /// Returns the named group's index, or `None` if it doesn't receive traffic.
     pub(crate) fn position(&self, group: &str) -> Option<usize> {
         self.groups
             .iter()
             .position(|other| **other.name() == *group)
     }
 
-    /// The group's share of calls, from 0 to 1.
+    /// Returns the group's share of traffic, from 0 to 1.
     pub(crate) fn share(&self, group: usize) -> f64 {
         self.round_robin
             .as_ref()
             .map_or(0.0, |round_robin| round_robin.share(group))
     }
 
-    /// The endpoints that take a group's calls.
+    /// Returns the group's endpoints in rotation, each with its role in zone-aware routing.
     pub(crate) fn localities(&self, group: usize) -> impl Iterator<Item = (&T, Locality)> {
         self.groups
             .get(group)
@@ -284,7 +292,7 @@ impl<T> Picker<T> {
             .flat_map(EndpointGroup::localities)
     }
 
-    /// Picks an endpoint of the group that is connected, has a free stream and satisfies `accepts`.
+    /// Picks an endpoint in `group` that is connected, has a free stream and satisfies `accepts`.
     pub(crate) fn pick(
         &self,
         group: usize,
@@ -296,7 +304,7 @@ impl<T> Picker<T> {
         self.groups.get(group)?.pick(key, accepts, now, rng)
     }
 
-    /// Like [`Picker::pick`], for a call that failed or waits at another endpoint.
+    /// Like [`Picker::pick`], but compares more endpoints. Used for retries and hedges.
     pub(crate) fn pick_for_retry(
         &self,
         group: usize,
@@ -309,8 +317,9 @@ impl<T> Picker<T> {
         group.pick_for_retry(key, accepts, now, rng)
     }
 
-    /// Like [`Picker::pick_for_retry`], but in any group except `except`. The group is drawn by
-    /// share, among the groups that have such an endpoint.
+    /// Like [`Picker::pick_for_retry`], but picks from any group other than `except`.
+    ///
+    /// Groups with an acceptable endpoint are chosen at random, weighted by their share.
     pub(crate) fn pick_other_group(
         &self,
         except: Option<usize>,
@@ -319,7 +328,7 @@ impl<T> Picker<T> {
         now: Instant,
         rng: &mut impl Rng,
     ) -> Option<&T> {
-        // This is weighted reservoir sampling, which needs no list of the eligible groups.
+        // Weighted reservoir sampling avoids allocating a list of eligible groups.
         let mut picked = None;
         let mut total_share = 0.0;
         for group in (0..self.groups.len()).filter(|group| Some(*group) != except) {
@@ -344,8 +353,10 @@ impl<T> Default for PickerSource<T> {
     }
 }
 
-/// Divides the buckets between `groups` in the order of their ranks. The groups that take calls
-/// must come in the order of [`Picker::groups`], because a bucket refers to its group by position.
+/// Assigns bucket ranges to `groups` in rank order.
+///
+/// Buckets refer to groups by index, so the groups that accept requests must be passed in the same
+/// order as [`Picker::groups`].
 fn hash_buckets(groups: impl Iterator<Item = BucketOwner>) -> HashBuckets {
     let mut positions = 0..;
     let mut ranked: Vec<(usize, (u32, Option<usize>))> = groups

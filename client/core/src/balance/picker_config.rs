@@ -1,4 +1,4 @@
-//! The settings with which a picker and its groups are built.
+//! Settings for building a picker.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::policy::{Balancing, FallbackPolicy};
 pub(crate) struct PickerConfig<'a> {
     pub(crate) fallback: FallbackPolicy,
     pub(crate) balancing: Balancing,
-    /// The caller's zone, if endpoints there are preferred.
+    /// The caller's zone, if zone-aware routing is enabled.
     pub(crate) zone: Option<&'a str>,
     /// See [`crate::view::View::bucket_order`].
     pub(crate) bucket_order: &'a [Arc<str>],

@@ -1,4 +1,4 @@
-//! State that a new picker takes over from the previous picker.
+//! State carried over from one picker to the next.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,15 +6,15 @@ use std::sync::Arc;
 use crate::balance::maglev::Table;
 use crate::balance::weighted_round_robin::WeightedRoundRobin;
 
-/// The state for one service.
+/// A service's round-robin schedules and hash tables.
 #[derive(Debug, Default)]
 pub(crate) struct PickerState {
-    /// Divides calls between groups.
+    /// Splits traffic across groups.
     pub(crate) groups: Option<Arc<WeightedRoundRobin>>,
     pub(crate) endpoints: BTreeMap<Arc<str>, EndpointGroupState>,
 }
 
-/// The state for one group.
+/// A group's round-robin schedules and hash table.
 #[derive(Debug, Default)]
 pub(crate) struct EndpointGroupState {
     pub(crate) local: Option<Arc<WeightedRoundRobin>>,

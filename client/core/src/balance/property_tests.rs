@@ -1,4 +1,4 @@
-//! Properties of sticky calls, panic mode, zones and consistent hashing.
+//! Property tests for sticky routing, panic mode, zone-aware routing and consistent hashing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::view::GroupState::Active;
 
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-/// Weights of two to six groups. Some are 0.
+/// Generates weights for two to six groups, some of which may be 0.
 fn weights() -> impl Strategy<Value = Vec<u32>> {
     proptest::collection::vec(0_u32..100, 2..=6).prop_map(|parts| {
         let sum: u32 = parts.iter().sum::<u32>().max(1);
@@ -28,7 +28,7 @@ fn weights() -> impl Strategy<Value = Vec<u32>> {
     })
 }
 
-/// The position of each bucket's group. The group `lost` cannot be reached.
+/// Returns each bucket's group index when group `lost` is unreachable.
 fn bucket_groups(weights: &[u32], lost: Option<usize>) -> Vec<usize> {
     let groups = weights.iter().enumerate().map(|(position, weight)| {
         let state = if Some(position) == lost {
@@ -97,10 +97,10 @@ proptest! {
         }
     }
 
-    /// Ejected and SUSPECT endpoints take calls only if the others have less than half of the
-    /// connected capacity. So no endpoint gets more than twice its share.
+    /// Ejected and suspect endpoints return to rotation once the others have less than half the
+    /// connected capacity, so no endpoint gets more than twice its fair share.
     #[test]
-    fn no_endpoint_gets_more_than_twice_its_part(
+    fn no_endpoint_gets_more_than_twice_its_fair_share(
         endpoints in proptest::collection::vec(
             (any::<bool>(), any::<bool>(), any::<bool>(), 1_u32..1_000), 1..8,
         ),
@@ -137,7 +137,7 @@ proptest! {
         for (number, requests) in requests {
             let fair = f64::from(capacities[&number]) / f64::from(total_weight);
             let share = f64::from(requests) / 20_000.0;
-            prop_assert!(share <= fair * 2.0 + 0.01, "{share} of {fair}");
+            prop_assert!(share <= fair * 2.0 + 0.01, "share {share}, fair share {fair}");
         }
     }
 }
@@ -150,7 +150,7 @@ fn zoned_group(zones: &[&str]) -> CandidateGroup<FakeEndpoint> {
     group
 }
 
-/// Calls of a caller in zone `x`, by endpoint.
+/// Sends requests from a caller in zone `x` and returns how many each endpoint received.
 fn requests_from_x(
     group: CandidateGroup<FakeEndpoint>,
     balancing: Balancing,
@@ -167,11 +167,11 @@ fn requests_from_x(
 }
 
 #[test]
-fn zone_keeps_the_calls_it_has_capacity_for() {
+fn traffic_stays_in_zone_up_to_its_capacity() {
     for balancing in [Balancing::LeastLoaded, Balancing::RoundRobin] {
         let group = zoned_group(&["x", "y", "y", "y", "z", "z", "z"]);
         let counts = requests_from_x(group, balancing, 70_000);
-        // Zone x has 1/7 of the capacity and 1/3 of the callers. So 3/7 of its calls stay.
+        // Zone x has 1/7 of the capacity and 1/3 of the callers, so 3/7 of its traffic stays local.
         assert!(counts[0].abs_diff(30_000) < 700, "{counts:?}");
         for count in &counts[1..] {
             assert!(count.abs_diff(40_000 / 6) < 400, "{counts:?}");
@@ -180,7 +180,7 @@ fn zone_keeps_the_calls_it_has_capacity_for() {
 }
 
 #[test]
-fn ejected_and_suspect_endpoints_keep_to_zones() {
+fn zone_preference_applies_to_ejected_and_suspect_endpoints() {
     for (is_ready, is_ejected) in [(false, false), (true, true)] {
         let mut group = zoned_group(&["x", "y"]);
         for candidate in &mut group.candidates {

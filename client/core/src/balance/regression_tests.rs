@@ -1,4 +1,4 @@
-//! Failures of weighted routing that other projects reported, and that no other test covers.
+//! Regression tests for weighted routing bugs reported in other projects and not covered elsewhere.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::view::GroupState::{Active, Dark, Standby};
 use crate::view::{Group, Instance, InstanceStatus, View};
 
 #[test]
-fn first_calls_of_many_processes_have_the_shares() {
+fn first_requests_across_processes_follow_the_weights() {
     let config = config(Balancing::LeastLoaded);
     let first_group = |process| {
         let groups = vec![
@@ -68,8 +68,8 @@ fn new_endpoint_does_not_get_all_calls() {
             let requests = (0..endpoints * 10)
                 .filter(|_| pick(&picker, 0, &mut rng).unwrap().number == endpoints - 1);
             let to_new = requests.count();
-            // Each pick compares two random endpoints. The new endpoint wins, and takes part in 2
-            // of `endpoints` picks.
+            // Least-loaded compares two random endpoints, and the new one always wins, so it gets
+            // about twice its fair share of 10 requests.
             let most = if balancing == Balancing::RoundRobin {
                 11
             } else {
@@ -95,7 +95,7 @@ fn endpoint_is_not_retained_if_a_new_cluster_reports_that_its_address_was_reused
 }
 
 #[test]
-fn service_with_thousands_of_instances_does_not_use_up_the_files_of_its_callers() {
+fn large_service_does_not_exhaust_file_descriptors() {
     let mut view = Arc::unwrap_or_clone(view(1, 10_000));
     let instance = view.groups[0].instances[0].clone();
     view.groups[0].instances = (10_000..13_000)
@@ -107,7 +107,7 @@ fn service_with_thousands_of_instances_does_not_use_up_the_files_of_its_callers(
     let now = Instant::now();
     let mut endpoints = endpoint_set("", now);
     endpoints.apply_view(Arc::new(view), Some(1), now, FakeConnection::connected);
-    // The other group has one.
+    // The second group still gets its minimum of one connection.
     assert_eq!(endpoints.endpoints().count(), CONNECTIONS_MAX + 1);
 }
 
@@ -131,7 +131,7 @@ fn suspect_instances_that_cannot_be_reached_are_replaced_in_the_subset() {
     assert!(endpoints.endpoints().count() >= before + CONNECTIONS_MAX);
 }
 
-/// `v1` has this weight. `v2` is new and has the rest.
+/// Builds a view that gives `weight` to `v1` and the remainder to a new group, `v2`.
 fn view(revision: u64, weight: u32) -> Arc<View> {
     let group = |name: &str, weight, state_without| Group {
         name: name.into(),

@@ -1,16 +1,16 @@
-//! Keeps connected endpoints for a minute after a view dropped them, as a last resort.
+//! Keeps connected endpoints as a last resort for a minute after they disappear from the view.
 //!
-//! The rule is Envoy's: a healthy endpoint stays routable when discovery no longer lists it. It
-//! protects callers from a registry that drops endpoints by mistake. A retained endpoint takes
-//! calls only while no READY endpoint of its group is connected, or while too many of them are
-//! ejected or SUSPECT (panic).
+//! As in Envoy, a healthy endpoint stays routable when discovery stops listing it, which protects
+//! callers if the registry drops endpoints by mistake. A retained endpoint only receives traffic
+//! while its group is in panic mode or has no ready endpoint connected.
 //!
-//! An endpoint is retained if it was READY when the view dropped it, and its connection has not
-//! broken since the registry last listed it. An instance that leaves as planned is DRAINING first,
-//! so it is not retained. Endpoints of a group that is being torn down or was rolled back are not
-//! retained. Nor are endpoints without weight if the policy forbids each fallback. If the view
-//! reports that addresses were reused, no endpoint is retained: another process may have the
-//! address.
+//! To be retained, an endpoint must have been ready when it was dropped, and must have stayed
+//! connected since the registry last listed it. This excludes instances that shut down gracefully,
+//! since they drain first. An endpoint also isn't retained if:
+//!
+//! - Its group is retiring or was rolled back.
+//! - Its group has no weight and the policy disables fallback.
+//! - The view reports address reuse, in which case another process may now own the address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use std::time::{Duration, Instant};
 use crate::policy::FallbackPolicy;
 use crate::view::{Group, GroupState, Instance, InstanceStatus, View};
 
-/// The maximum time for which an endpoint is retained. Instances that were dropped by mistake
-/// register again within seconds. An operator needs longer to repair a broken registry.
+/// How long an endpoint can be retained. Instances dropped by mistake re-register within seconds,
+/// but an operator needs longer to fix a broken registry.
 pub(crate) const RETENTION: Duration = Duration::from_secs(60);
 
-/// Endpoints that the newest view no longer lists, by id.
+/// Endpoints that are missing from the latest view, keyed by instance ID.
 #[derive(Debug, Default)]
 pub(crate) struct RetainedEndpoints(BTreeMap<Arc<str>, Retained>);
 
@@ -35,8 +35,10 @@ struct Retained {
 }
 
 impl RetainedEndpoints {
-    /// Updates the retained endpoints when `next` replaces `current`. `reused`: addresses were
-    /// reused since `current`. Returns the number of newly retained endpoints.
+    /// Updates the set when `next` replaces `current`, returning the number of newly retained
+    /// endpoints.
+    ///
+    /// `reused` indicates that the registry has reported address reuse since `current`.
     pub(crate) fn apply_view(
         &mut self,
         current: &View,
@@ -55,8 +57,8 @@ impl RetainedEndpoints {
                 && !listed.contains(&*instance.id)
                 && is_healthy(instance)
         };
-        // If the service vanishes, all retained endpoints count as standby. So an endpoint is not
-        // retained if its group could get no calls before: it would start to get them.
+        // If the whole service disappears, every retained endpoint is treated as standby. Skip
+        // groups that weren't routable, or they would suddenly start receiving traffic.
         let is_routable = |group: &&Group| {
             group.state != GroupState::RolledBack
                 && (group.weight > 0 || current.policy.fallback != FallbackPolicy::None)
@@ -81,8 +83,8 @@ impl RetainedEndpoints {
                     && !matches!(group.state, GroupState::Retiring | GroupState::RolledBack)
             })
         };
-        // An endpoint is released if its group is gone, being torn down or rolled back. A view
-        // without any group is the exception: the registry may have lost the whole service.
+        // Release endpoints whose group is gone, retiring or rolled back. An empty view is the
+        // exception, because the registry may have lost the entire service.
         if !next.groups.is_empty() {
             self.0.retain(|_, retained| is_in_use(&retained.group));
         }
@@ -90,15 +92,15 @@ impl RetainedEndpoints {
             self.0.clear();
         }
 
-        // An endpoint that was retained earlier is not in `current`.
+        // Previously retained endpoints aren't in `current`, so this counts only the new ones.
         current
             .instances()
             .filter(|instance| self.0.contains_key(&instance.id))
             .count()
     }
 
-    /// Releases endpoints after [`RETENTION`], or when their connection breaks. Returns whether any
-    /// endpoint was released.
+    /// Releases endpoints that have disconnected or outlived [`RETENTION`], returning `true` if
+    /// there were any.
     pub(crate) fn release(&mut self, is_healthy: impl Fn(&Instance) -> bool, now: Instant) -> bool {
         let before = self.0.len();
         self.0
@@ -106,7 +108,7 @@ impl RetainedEndpoints {
         self.0.len() < before
     }
 
-    /// The time of the next release, if no connection breaks before.
+    /// Returns when the next retained endpoint expires.
     pub(crate) fn next_release(&self) -> Option<Instant> {
         self.0.values().map(|retained| retained.until).min()
     }

@@ -1,5 +1,6 @@
-//! Raises the share of a new instance slowly. Each caller counts from the moment at which it saw
-//! the instance READY.
+//! Gradually ramps up traffic to new instances.
+//!
+//! Each caller starts the ramp when it first sees the instance become ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,27 +8,28 @@ use std::time::{Duration, Instant};
 
 use crate::view::{InstanceStatus, View};
 
-/// The number of steps in which a share is raised.
+/// Number of steps in the ramp.
 pub(crate) const STEPS: u32 = 10;
 
-/// The instances that do not have their full share yet.
+/// Tracks the instances that are still ramping up.
 #[derive(Debug, Default)]
 pub(crate) struct SlowStart {
     duration: Duration,
-    /// The progress of each such instance, by its id.
+    /// Keyed by instance ID.
     starting: BTreeMap<Arc<str>, Ramp>,
 }
 
 #[derive(Debug)]
 struct Ramp {
     at: Instant,
-    /// From 1 to below [`STEPS`].
+    /// The current step, in `1..STEPS`.
     step: u32,
 }
 
 impl SlowStart {
-    /// Call it when the view `next` replaces `current`. The instances of the first view start at
-    /// their full share, because their age is not known.
+    /// Starts a ramp for each instance that became ready between `current` and `next`.
+    ///
+    /// Instances in the first view skip slow start, because their age is unknown.
     pub(crate) fn apply_view(&mut self, current: &View, next: &View, now: Instant) {
         self.duration = next.policy.slow_start;
         if self.duration.is_zero() || current.groups.is_empty() {
@@ -52,7 +54,7 @@ impl SlowStart {
         }
     }
 
-    /// Makes the steps that are due. Returns whether there were any.
+    /// Advances every ramp to `now`, returning `true` if any step changed.
     pub(crate) fn advance(&mut self, now: Instant) -> bool {
         let mut has_changed = false;
         self.starting.retain(|_, start| {
@@ -65,7 +67,7 @@ impl SlowStart {
         has_changed
     }
 
-    /// The time at which the next step is due.
+    /// Returns when the next step is due.
     pub(crate) fn next_step(&self) -> Option<Instant> {
         self.starting
             .values()
@@ -73,7 +75,7 @@ impl SlowStart {
             .min()
     }
 
-    /// The step of an instance, from 1 to [`STEPS`] for its full share.
+    /// Returns an instance's current step, from 1 to [`STEPS`] (full traffic).
     pub(crate) fn step(&self, id: &str) -> u32 {
         self.starting.get(id).map_or(STEPS, |start| start.step)
     }
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn instances_of_the_first_view_and_those_that_were_suspect_start_at_once() {
+    fn initial_and_previously_suspect_instances_skip_slow_start() {
         let of = |status| view(Balancing::RoundRobin, &[("a", status)]);
         let mut slow_start = SlowStart::default();
         slow_start.apply_view(&View::default(), &of(Ready), Instant::now());

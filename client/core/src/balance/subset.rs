@@ -1,9 +1,9 @@
-//! Selects the endpoints of a large group that this caller connects to.
+//! Chooses which of a large group's endpoints this caller connects to.
 //!
-//! It uses rendezvous hashing (Thaler, Ravishankar: "Using name-based mappings to increase hit
-//! rates", 1998). Each caller ranks the endpoints by a hash of both ids, and takes the first
-//! endpoints that are alive. An endpoint that is added or removed changes at most one member of
-//! each subset.
+//! Each caller ranks endpoints by hashing its own ID with theirs, and takes the highest-ranked live
+//! ones. Adding or removing an endpoint changes at most one member of each subset. This is
+//! rendezvous hashing (Thaler and Ravishankar, "Using name-based mappings to increase hit rates",
+//! 1998).
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ pub(crate) struct SubsetSelector {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Health {
-    /// READY, and not known as disconnected.
+    /// Ready, and not known to be disconnected.
     Alive,
-    /// The endpoint needs no connection: it cannot be reached, or it is DRAINING.
+    /// Unreachable or draining, so it doesn't use up a connection.
     NotConnected,
-    /// SUSPECT or retained.
+    /// Suspect or retained.
     LastResort,
-    /// STARTING.
+    /// Still starting.
     NotServing,
 }
 
@@ -35,12 +35,13 @@ impl SubsetSelector {
         }
     }
 
-    /// Selects endpoints in the order of their rank until `size` of them are alive. Endpoints that
-    /// are not connected and rank before those are selected too, so that they can return to the
-    /// subset when they connect again.
+    /// Selects endpoints in rank order until `size` live ones are found.
     ///
-    /// Endpoints that are not READY need a connection. They first fill the places that too few
-    /// alive endpoints have left free. Beyond that, they use up `spare` connections.
+    /// Disconnected endpoints passed along the way are also selected, so that they can rejoin the
+    /// subset when they reconnect.
+    ///
+    /// Endpoints that aren't ready still use a connection. They first fill any slots left by a
+    /// shortage of live endpoints, and then draw on `spare`.
     pub(crate) fn select(
         self,
         size: usize,
@@ -68,8 +69,8 @@ impl SubsetSelector {
             }
         }
 
-        // If not all fit, a last resort is worth more than an endpoint that takes no calls. The
-        // sort is stable, so the rank decides within each kind.
+        // When connections are scarce, prefer last-resort endpoints to ones that can't serve at
+        // all. The stable sort preserves rank order within each kind.
         not_ready.sort_by_key(|position| endpoints[*position].1 == Health::NotServing);
         not_ready.truncate(free.saturating_add(*spare));
         *spare -= not_ready.len().saturating_sub(free);
@@ -126,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_endpoint_changes_one_place_of_few_subsets() {
+    fn removing_an_endpoint_changes_at_most_one_member_per_subset() {
         let before = ids(1_000);
         let mut moved = 0;
         for caller in 0..1_000 {

@@ -1,4 +1,4 @@
-//! Groups of fake endpoints for tests.
+//! Fake endpoints and groups for tests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::load_report::Loads;
 use crate::policy::Balancing;
 use crate::view::GroupState;
 
-/// A connection in a given state.
+/// A connection whose state is controlled by the test.
 #[derive(Debug)]
 pub(crate) struct FakeConnection {
     address: Arc<str>,
@@ -56,10 +56,10 @@ impl Connection for FakeConnection {
     fn close(&self) {}
 }
 
-/// The maximum number of instances of a group to which the callers of tests connect.
+/// Per-service connection limit for test callers.
 pub(crate) const CONNECTIONS_MAX: usize = 100;
 
-/// The endpoints of a service, for a caller in `zone`.
+/// Creates an empty endpoint set for a caller in `zone`.
 pub(crate) fn endpoint_set(zone: &str, now: Instant) -> EndpointSet<FakeConnection> {
     let caller = CallerInfo {
         id: "test".into(),
@@ -141,7 +141,7 @@ pub(crate) fn picker(groups: Vec<CandidateGroup<FakeEndpoint>>) -> Picker<FakeEn
     Picker::new(groups, &config, &mut PickerState::default(), &mut rng())
 }
 
-/// Picks an endpoint of a group.
+/// Picks from `group` with no sticky key or filter.
 pub(crate) fn pick<'a>(
     picker: &'a Picker<FakeEndpoint>,
     group: usize,
@@ -150,7 +150,7 @@ pub(crate) fn pick<'a>(
     picker.pick(group, None, |_| true, Instant::now(), rng)
 }
 
-/// How many of `requests` each group got.
+/// Makes `requests` picks and returns how many went to each group.
 pub(crate) fn requests_by_group(
     picker: &Picker<FakeEndpoint>,
     requests: usize,

@@ -1,7 +1,7 @@
-//! Counts the calls that the weights give to groups that cannot be reached.
+//! Counts requests that the weights would have routed to an unreachable group.
 //!
-//! Other groups take these calls. Without this count, a release that accepts no connections would
-//! have no failures.
+//! These requests fail over to other groups, so without this count a release that refuses every
+//! connection would appear to have no errors.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,22 +15,22 @@ use crate::balance::weighted_round_robin::{Order, WeightedRoundRobin};
 use crate::load_report::{GroupLoad, Loads};
 use crate::sticky::Bucket;
 
-/// Calls count after a group could not be reached for this time. A healthy instance is disconnected
-/// for a moment when it has just become ready, or when it replaces an old connection.
+/// How long a group must be unreachable before requests count against it. Healthy instances can be
+/// briefly disconnected just after becoming ready, or while a connection is replaced.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// The groups with weight that cannot be reached. It outlives the pickers.
+/// Tracks unreachable weighted groups across picker rebuilds.
 #[derive(Debug, Default)]
 pub(crate) struct UnreachableGroups {
-    /// The time since which each of these groups cannot be reached.
+    /// When each group became unreachable.
     since: BTreeMap<Arc<str>, Instant>,
     round_robin: Option<Arc<WeightedRoundRobin>>,
 }
 
-/// Divides calls by the weights, as if all groups could be reached.
+/// Simulates the weighted traffic split as if every group were reachable.
 #[derive(Debug)]
 pub(crate) struct UnreachableCounter {
-    /// One entry for each group with weight. The entry is `None` if the group can be reached.
+    /// One entry per weighted group, which is `None` if the group is reachable.
     groups: Box<[Option<UnreachableGroup>]>,
     round_robin: Arc<WeightedRoundRobin>,
     buckets: HashBuckets,
@@ -43,8 +43,9 @@ struct UnreachableGroup {
 }
 
 impl UnreachableGroups {
-    /// Sets the groups that cannot be reached. Returns the counter for the next picker, if there
-    /// are any. `weights` are in the order of buckets.
+    /// Updates the unreachable groups and, if there are any, returns a counter for the next picker.
+    ///
+    /// `weights` must be in bucket order.
     pub(crate) fn update(
         &mut self,
         unreachable: &[Arc<str>],
@@ -87,7 +88,7 @@ impl UnreachableGroups {
 }
 
 impl UnreachableCounter {
-    /// Counts a new call, if it belongs to a group that cannot be reached.
+    /// Counts a new request if it would have gone to an unreachable group.
     pub(crate) fn count(&self, bucket: Option<Bucket>, now: Instant) {
         let group = match bucket {
             Some(bucket) => self.buckets.group_for_bucket(bucket),
@@ -107,7 +108,7 @@ mod tests {
     use crate::balance::test_support::rng;
 
     #[test]
-    fn share_of_a_group_counts_after_the_grace_of_each_outage() {
+    fn unreachable_requests_are_counted_after_a_grace_period_per_outage() {
         let (loads, started) = (Loads::new(&"catalog".into()), Instant::now());
         let weights = [("v0".into(), 0), ("v1".into(), 9_000), ("v2".into(), 1_000)];
         let mut groups = UnreachableGroups::default();

@@ -1,45 +1,46 @@
-//! Weighted round robin, over the groups of a route and over the endpoints of a group.
+//! Weighted round robin, used both across groups and across a group's endpoints.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rand::{Rng, RngExt};
 
-/// The maximum number of turns in a round. If the sum of the weights is larger, the weights are
-/// rounded.
+/// Target limit on turns per round. Weights that add up to more are scaled down and rounded.
 const TURNS_MAX: u64 = 16_384;
 
-/// The minimum number of turns in a round with a random order. A shorter round would repeat too
-/// soon.
+/// Minimum turns in a randomized round, so that the pattern doesn't repeat too soon.
 const RANDOM_TURNS_MIN: u64 = 2_048;
 
-/// The order of the turns in a round.
+/// How turns are arranged within a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// The turns of an item are evenly spaced.
+    /// Each item's turns are evenly spaced.
     Even,
-    /// The turns of an item are at random positions, one in each equal part of the round. Otherwise
-    /// a caller whose calls repeat in a fixed order could send all calls of one kind to the same
-    /// group.
+    /// Each item's turns are spread across the round with random jitter. Without jitter, a caller
+    /// with a repeating request pattern could send every request of one kind to the same group.
     Random,
 }
 
-/// Repeats a round in which each item has turns in proportion to its weight. Each process starts at
-/// a random turn, so that the first calls of many processes have the right shares too.
+/// A repeating schedule that gives each item turns in proportion to its weight.
 ///
-/// After any number of turns, the turns of an item differ from its share by less than 2 (n - 1)
-/// with n items. In an even order they differ by half of that.
+/// Each process starts at a random offset, so the weights also hold across many processes that each
+/// send only a few requests.
+///
+/// With `n` items, an item's turn count always stays within `2 * (n - 1)` of its ideal count, or
+/// half that with [`Order::Even`].
 #[derive(Debug)]
 pub(crate) struct WeightedRoundRobin {
-    /// A hash of each item's name, and its weight.
+    /// Each item's name hash and weight.
     items: Box<[(u64, u32)]>,
-    /// Positions in `items`.
+    /// The schedule, as indexes into `items`.
     round: Box<[u32]>,
     next: AtomicUsize,
 }
 
 impl WeightedRoundRobin {
-    /// Returns `current` if it has the same items, so that its round continues. No weight may be 0.
+    /// Returns the schedule in `current`, rebuilding it first if the items have changed.
+    ///
+    /// A reused schedule continues where it left off. Weights must be nonzero.
     pub(crate) fn reuse_or_rebuild(
         current: &mut Option<Arc<Self>>,
         items: Vec<(u64, u32)>,
@@ -74,14 +75,14 @@ impl WeightedRoundRobin {
         }
     }
 
-    /// The position of the item that has the next turn; `None` without items.
+    /// Returns the next item's index, or `None` if there are no items.
     pub(crate) fn next(&self) -> Option<usize> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
         let item = self.round.get(turn.checked_rem(self.round.len())?)?;
         Some(*item as usize)
     }
 
-    /// The item's share of all turns, from 0 to 1.
+    /// Returns the item's share of turns, from 0 to 1.
     pub(crate) fn share(&self, item: usize) -> f64 {
         let weight = |(_, weight): &(u64, u32)| f64::from(*weight);
         let total_weight: f64 = self.items.iter().map(weight).sum();
@@ -91,7 +92,8 @@ impl WeightedRoundRobin {
     }
 }
 
-/// Reduces weights to lowest terms. If the round would still be too long, it rounds them.
+/// Converts weights to turn counts by reducing them to lowest terms, or by scaling them down if the
+/// round would still be too long.
 fn turn_counts(items: &[(u64, u32)]) -> Vec<u64> {
     let weights = || items.iter().map(|(_, weight)| u64::from(*weight).max(1));
     let divisor = weights().fold(0, greatest_common_divisor).max(1);
@@ -112,8 +114,10 @@ fn greatest_common_divisor(a: u64, b: u64) -> u64 {
     }
 }
 
-/// Divides the round into equal parts for each item, one for each of its turns. `position` returns
-/// the position of a turn in its part, from 0 to 1.
+/// Interleaves the items' turns into one round.
+///
+/// An item with `n` turns gets one in each of `n` equal segments of the round. `position` returns
+/// the turn's offset within its segment, from 0 to 1.
 fn build_schedule(turns: &[u64], mut position: impl FnMut() -> f64) -> Box<[u32]> {
     let mut order: Vec<(f64, u32)> = Vec::new();
     for (item, turns) in (0..).zip(turns) {
@@ -136,7 +140,8 @@ mod tests {
         WeightedRoundRobin::new(items.collect(), order, rng)
     }
 
-    /// The largest difference from the shares, in turns, after any number of turns.
+    /// Returns the furthest that any item's turn count drifts from its ideal count over `turns`
+    /// turns.
     fn largest_difference(weights: &[u32], order: Order, seed: u64, turns: usize) -> f64 {
         let round_robin = round_robin(weights, order, &mut SmallRng::seed_from_u64(seed));
         let total: f64 = weights.iter().map(|weight| f64::from(*weight)).sum();
@@ -175,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_get_calls_of_each_kind_when_the_kinds_take_turns() {
+    fn alternating_request_kinds_reach_every_group() {
         for weight in [1, 10, 25, 50] {
             let mut rng = SmallRng::seed_from_u64(1);
             let round_robin = round_robin(&[100 - weight, weight], Order::Random, &mut rng);
@@ -189,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn few_turns_of_many_processes_have_the_shares() {
+    fn short_lived_processes_follow_the_weights_in_aggregate() {
         let mut rng = SmallRng::seed_from_u64(1);
         let weights = [9_800, 100, 100];
         let mut counts = [0_u32; 3];
@@ -201,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn round_goes_on_while_items_stay() {
+    fn schedule_continues_while_items_are_unchanged() {
         let mut rng = SmallRng::seed_from_u64(1);
         let mut current = None;
         let mut counts = [0_u32; 10];

@@ -1,29 +1,32 @@
-//! Decides how many calls stay in the caller's own zone, and where the others go.
+//! Zone-aware routing: how much traffic stays in the caller's zone, and where the rest goes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Divides one caller's calls to a group between its own zone and other zones.
+/// Splits a caller's traffic to a group between its own zone and other zones.
 ///
-/// It assumes that all zones have the same number of callers. So the fair part of each zone is the
-/// same share of the group's capacity. A zone with its fair part or more keeps its own calls. A
-/// zone with less keeps the calls that it has capacity for. The rest goes to zones with more than
-/// their fair part, in proportion to the excess. So each zone is called in proportion to its
-/// capacity. If the callers of a zone make `q` times as many calls as the average, the zone gets at
-/// most `1 + q` times its part.
+/// Callers are assumed to be spread evenly, so each zone needs an equal share of the group's
+/// capacity. A zone with at least that share keeps all its traffic local. A zone with less keeps
+/// what it can handle, and spills the rest to other zones in proportion to their spare capacity. As
+/// a result, every zone's load is proportional to its capacity.
 ///
-/// The arithmetic is that of Envoy's zone aware routing.
+/// If one zone's callers instead send `q` times the average traffic, that zone receives at most
+/// `1 + q` times its proportional load.
+///
+/// Envoy's zone-aware routing uses the same calculation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ZoneSplit {
-    /// The share of calls that stays in the caller's zone, from 0 to 1.
+    /// Fraction of traffic that stays in the caller's zone, from 0 to 1.
     pub local: f64,
-    /// The weight of each unit of capacity, for the other zones with spare capacity.
+    /// Weight per unit of capacity for each other zone that has capacity to spare.
     spillover: BTreeMap<Arc<str>, f64>,
 }
 
 impl ZoneSplit {
-    /// `capacities` has each zone in which the group is registered, with the capacity of the
-    /// endpoints that take calls.
+    /// Computes the split for a caller in `local_zone`.
+    ///
+    /// `capacities` maps every zone where the group is registered to the total capacity of its
+    /// endpoints in rotation.
     pub fn new(local_zone: &str, capacities: &BTreeMap<Arc<str>, u64>) -> Self {
         let total: u64 = capacities.values().sum();
         let capacity = capacities.get(local_zone).copied().unwrap_or(0);
@@ -38,7 +41,7 @@ impl ZoneSplit {
         });
         let spillover: BTreeMap<_, _> = spillover.collect();
 
-        // Rounding must not send a few calls away from a zone that has exactly its part.
+        // Keep rounding errors from leaking traffic out of a zone that has exactly its fair share.
         let has_fair_share = capacity > 0 && spillover.is_empty();
         let local = if has_fair_share {
             1.0
@@ -48,8 +51,9 @@ impl ZoneSplit {
         Self { local, spillover }
     }
 
-    /// The weight of an endpoint in another zone, for the calls that leave the caller's zone. If no
-    /// zone has spare capacity, the weights are the capacities.
+    /// Returns an endpoint's weight for traffic that leaves the caller's zone.
+    ///
+    /// If no zone has spare capacity, the weight is simply `capacity`.
     pub fn spillover_weight(&self, zone: &str, capacity: u32) -> f64 {
         let per_unit = if self.spillover.is_empty() {
             1.0
@@ -73,13 +77,13 @@ mod tests {
     }
 
     #[test]
-    fn zone_with_its_fair_part_keeps_its_calls() {
+    fn zone_with_enough_capacity_keeps_all_its_traffic() {
         let split = ZoneSplit::new("z1", &zones(&[100, 100, 100]));
         assert!((split.local - 1.0).abs() < 1e-9);
     }
 
     #[test]
-    fn zone_with_less_keeps_the_calls_it_has_capacity_for() {
+    fn undersized_zone_spills_excess_traffic() {
         let capacities = zones(&[20, 100, 100]);
         let split = ZoneSplit::new("z0", &capacities);
         assert!((split.local - 20.0 / 220.0 * 3.0).abs() < 1e-9);
@@ -95,7 +99,7 @@ mod tests {
     }
 
     proptest! {
-        /// Each zone has the same number of callers.
+        /// Assumes that callers are spread evenly across zones.
         #[test]
         fn zones_are_called_in_proportion_to_their_capacity(
             capacities in proptest::collection::vec(0_u64..1_000, 1..8),

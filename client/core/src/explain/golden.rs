@@ -1,4 +1,4 @@
-//! Golden tests of the output of `explain`.
+//! Golden tests for `explain` output.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -147,7 +147,7 @@ fn explanation() -> Explanation {
     picker.explain("catalog", now)
 }
 
-/// Compares `text` with a file. Writes the file if `TRIMTAB_BLESS` is set.
+/// Compares `text` with a golden file, or updates the file if `TRIMTAB_BLESS` is set.
 fn assert_golden(name: &str, text: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("src/explain")
@@ -156,16 +156,16 @@ fn assert_golden(name: &str, text: &str) {
         std::fs::write(&path, text).unwrap();
     }
     let golden = std::fs::read_to_string(&path).unwrap();
-    assert_eq!(text, golden, "TRIMTAB_BLESS=1 writes {}", path.display());
+    assert_eq!(text, golden, "set TRIMTAB_BLESS=1 to update {}", path.display());
 }
 
 #[test]
-fn the_table_is_as_it_was() {
+fn table_matches_golden_file() {
     assert_golden("golden.txt", &format!("{}\n", explanation()));
 }
 
 #[test]
-fn json_of_explain_is_unchanged() {
+fn json_matches_golden_file() {
     let json = serde_json::to_string_pretty(&explanation()).unwrap();
     assert_golden("golden.json", &format!("{json}\n"));
 }

@@ -1,4 +1,4 @@
-//! Counts the calls to one group.
+//! Per-group request accounting.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,14 +19,14 @@ use crate::metrics::GroupMetrics;
 use crate::outcome::Outcome;
 use crate::sticky::Bucket;
 
-/// The most kinds of samples in one report.
+/// Maximum distinct response samples per report.
 const SAMPLES_MAX: usize = 256;
 
-/// Calls to one group.
+/// Request statistics for one group.
 #[derive(Debug)]
 pub(crate) struct GroupLoad {
     pub(crate) metrics: GroupMetrics,
-    /// Whether the successful calls of each instance are counted too.
+    /// Whether to count successes per instance. Other outcomes are counted per instance regardless.
     counts_instances: Arc<AtomicBool>,
     sampling: Arc<Sampling>,
     state: Mutex<State>,
@@ -34,7 +34,7 @@ pub(crate) struct GroupLoad {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Calls that have started and not ended. A streaming call counts until its response body ends.
+    /// A streaming request stays in flight until its response body completes.
     in_flight: u32,
     last_request: Option<Instant>,
     waits: HangDetector,
@@ -44,7 +44,7 @@ struct State {
     methods: Methods,
 }
 
-/// Calls to one group since the last report.
+/// A group's request counts since the last report.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) requests: u64,
@@ -55,12 +55,12 @@ pub(crate) struct Counts {
     pub(crate) retried: u64,
     pub(crate) latency_total: Duration,
     pub(crate) latencies: Latencies,
-    /// The calls to each instance, by its id. Successful calls may be missing.
+    /// Keyed by instance ID. Only includes successes while `counts_instances` is set.
     pub(crate) instances: BTreeMap<Arc<str>, InstanceCounts>,
     pub(crate) samples: Vec<ResponseSamples>,
 }
 
-/// Calls to one instance. Each field means the same as the field of that name in [`Counts`].
+/// The per-instance breakdown of the matching fields in [`Counts`].
 #[derive(Debug, Default)]
 pub(crate) struct InstanceCounts {
     pub(crate) requests: u64,
@@ -68,7 +68,7 @@ pub(crate) struct InstanceCounts {
     pub(crate) latency_total: Duration,
 }
 
-/// Calls that did not succeed.
+/// Counts of unsuccessful requests, by class.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Errors {
     pub(crate) failed: u64,
@@ -76,32 +76,32 @@ pub(crate) struct Errors {
     pub(crate) redirects: u64,
 }
 
-/// The report about one group.
+/// One group's entry in a load report.
 #[derive(Debug, Default)]
 pub(crate) struct GroupReport {
-    /// The name of the group. It is empty in the report about calls that found no instance.
+    /// The group name, or empty in the entry for requests that found no instance.
     pub(crate) group: Arc<str>,
-    /// Whether rules routed these calls.
+    /// Whether these requests were routed by a rule.
     pub(crate) by_rule: bool,
     pub(crate) counts: Counts,
     pub(crate) methods: Vec<MethodRequests>,
-    /// The time since the last call started or ended. `None`: no call yet.
+    /// Time since a request last started or finished, or `None` if there haven't been any.
     pub(crate) last_request_age: Option<Duration>,
-    /// All calls in flight to the group, whatever routed them.
+    /// All in-flight requests to the group, whether routed by weight or by rule.
     pub(crate) in_flight: u32,
 }
 
-/// An attempt of a call that has started and not ended.
+/// Accounting state for one in-flight attempt.
 #[derive(Debug)]
 pub struct InFlightRequest {
     pub(crate) started: Instant,
-    /// The time until the headers of a response that is not a failure.
+    /// Time to response headers. Not set if the headers indicated a failure.
     pub(crate) latency: Option<Duration>,
-    /// The last status of the response, or the reason why it has none.
+    /// The latest response status, or the reason there was no response.
     pub status: Status,
-    /// The bytes of the response body so far.
+    /// Response body bytes received so far.
     response_bytes: u64,
-    /// Whether another attempt decides how the request ends.
+    /// Whether a retry or hedge determines the request's final result instead of this attempt.
     pub is_retried: bool,
     key: Key,
     phase: Phase,
@@ -111,11 +111,11 @@ pub struct InFlightRequest {
 
 #[derive(Debug, Clone, Copy)]
 enum Phase {
-    /// The call waits for its response headers. The number is its key in [`HangDetector`].
+    /// Waiting for response headers. Holds the request's key in [`HangDetector`].
     Waiting(usize),
     /// The response headers have arrived.
     Responded,
-    /// The call waited so long that it was counted as failed. Its end must not count again.
+    /// Already counted as a failure for hanging, so it must not be counted again on completion.
     Counted,
     /// An earlier attempt went to another group.
     Fallback,
@@ -137,7 +137,7 @@ impl GroupLoad {
         }
     }
 
-    /// Records the start of a call. [`GroupLoad::request_ended`] must follow.
+    /// Records the start of a request. Must be paired with [`GroupLoad::request_ended`].
     pub(crate) fn request_started(
         &self,
         instance: &Arc<str>,
@@ -262,8 +262,10 @@ impl GroupLoad {
         state.methods.close(request.key);
     }
 
-    /// Compares the sample of a call with the responses of the control. Returns `None` if the call
-    /// has no sample, ended with neither a success nor a redirect, or cannot be compared yet.
+    /// Compares a sampled response with the control's responses.
+    ///
+    /// Returns `None` if the response wasn't sampled, wasn't a success or redirect, or has no
+    /// baseline yet.
     fn compare_sample(
         &self,
         instance: &str,
@@ -293,14 +295,14 @@ impl GroupLoad {
         })
     }
 
-    /// Records that the request of a failed attempt has another attempt, after the first has ended.
+    /// Records a retry of an attempt that was already counted as a failure.
     pub(crate) fn request_retried(&self) {
         let mut state = self.state();
         state.counts.retried += 1;
         state.has_changed = true;
     }
 
-    /// Records a call that a rule gave to this group, and that no instance accepted.
+    /// Records a rule-routed request that none of this group's instances accepted.
     pub(super) fn record_no_instance(&self) {
         let mut state = self.state();
         let key = state.methods.open(None, None);
@@ -308,7 +310,7 @@ impl GroupLoad {
         state.methods.close(key);
     }
 
-    /// Records a call that the weights gave to this group, while it could not be reached.
+    /// Records a request that would have gone to this group had it been reachable.
     pub(crate) fn request_unreachable(&self) {
         let mut state = self.state();
         state.counts.unreachable += 1;
@@ -327,7 +329,7 @@ impl GroupLoad {
         self.state().waits.baseline()
     }
 
-    /// Counts the calls that hang as failed. `baseline` has the usual waits of the whole service.
+    /// Counts hung requests as failures, given the service-wide response time `baseline`.
     pub(super) fn count_hanging(&self, baseline: Option<Baseline>, now: Instant) {
         let mut state = self.state();
         for request in state.waits.take_hanging(baseline, now) {
@@ -336,8 +338,10 @@ impl GroupLoad {
         state.waits.rotate_window(now);
     }
 
-    /// Takes the counts since the last report. `in_flight` is left at 0, because it must also
-    /// include the calls to this group that another `GroupLoad` counts.
+    /// Drains the counters into a report.
+    ///
+    /// `in_flight` is left at 0 for `Loads` to fill in, because it combines weighted and
+    /// rule-routed requests, which are tracked separately.
     pub(super) fn report(&self, group: &Arc<str>, by_rule: bool, now: Instant) -> GroupReport {
         let mut state = self.state();
         state.has_changed = false;
@@ -367,8 +371,10 @@ impl State {
         self.has_changed = true;
     }
 
-    /// Ends the wait of a call. Returns the status under which the call must be counted, or `None`
-    /// if it was not sent, was counted already, or counts only as a fallback call.
+    /// Stops tracking a request and returns the status to count it under.
+    ///
+    /// Returns `None` if the request was never sent, was already counted, or only counts toward the
+    /// fallback totals.
     fn end(
         &mut self,
         instance: &Arc<str>,
@@ -381,7 +387,7 @@ impl State {
                 if outcome.is_healthy_response() {
                     self.waits.record_response(instance, request.started, now);
                 }
-                // A call that hung was counted as failed while it waited.
+                // A hung request was already counted as a failure.
                 if !self.waits.remove(key) {
                     return None;
                 }
@@ -415,7 +421,7 @@ impl State {
 // === impl InFlightRequest ===
 
 impl InFlightRequest {
-    /// Records the next part of the response body.
+    /// Records a chunk of the response body.
     pub fn add_body(&mut self, data: &impl Buf) {
         self.response_bytes += data.remaining() as u64;
         if let Some(sample) = &mut self.sample {
@@ -423,7 +429,7 @@ impl InFlightRequest {
         }
     }
 
-    /// Records that the caller has read the response body to its end.
+    /// Records that the response body was read to completion.
     pub fn end_body(&mut self) {
         if let Some(sample) = &mut self.sample {
             sample.reader.end();
@@ -438,7 +444,7 @@ impl InFlightRequest {
 
         let caused_by_upload = match outcome {
             Outcome::Success | Outcome::NotSent | Outcome::UploadFailed => false,
-            // Closing a stream that's had its response is routine.
+            // Closing a stream after its response has started is routine.
             Outcome::Canceled if self.latency.is_some() => false,
             Outcome::Canceled | Outcome::Abandoned | Outcome::Superseded => {
                 upload.caused_delay(self.started, now)
@@ -461,8 +467,8 @@ impl InFlightRequest {
         }
     }
 
-    /// The status under which the call is counted. `None` if the call was not sent, or was given up
-    /// without a response.
+    /// Returns the status to report, or `None` if the request was never sent or was dropped before
+    /// a response arrived.
     fn final_status(&self, outcome: Outcome) -> Option<Status> {
         let class = self.status.outcome();
         let has_response = self.latency.is_some();
@@ -475,7 +481,8 @@ impl InFlightRequest {
                 self.failure_status(outcome)
             }
             Outcome::UploadFailed => Status::CANCELED,
-            // In the remaining cases, the call was not sent or the caller gave it up.
+            // The remaining outcomes mean that the request was never sent or was dropped by the
+            // caller.
             _ if !has_response => return None,
             _ if self.status == Status::OK => Status::STREAM_CLOSED,
             _ => self.status,
@@ -483,8 +490,10 @@ impl InFlightRequest {
         Some(status)
     }
 
-    /// The status of a call that has failed. If the recorded status names no failure, the result
-    /// says how the call broke off.
+    /// Returns the status to report for a failed request.
+    ///
+    /// If the recorded status isn't itself a failure, substitutes one that describes how the
+    /// request was interrupted.
     fn failure_status(&self, outcome: Outcome) -> Status {
         let has_response = self.latency.is_some();
         if self.status.outcome() == requests::Outcome::Failure {

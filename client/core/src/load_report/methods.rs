@@ -1,4 +1,4 @@
-//! Counts the calls to one group by method and status, in bounded memory.
+//! Counts a group's requests by method and status, using bounded memory.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,11 +9,12 @@ use slab::Slab;
 use trimtab_proto::requests::{Status, method};
 use trimtab_proto::v1::{MethodRequests, RequestCount};
 
-/// The maximum number of methods that are counted by name. After each report, the most frequent
-/// half stays, so random paths can take only the other half.
+/// Maximum methods tracked by name.
+///
+/// The busiest half are kept across reports, so random paths can only crowd out the other half.
 const METHODS_MAX: usize = 64;
 
-/// The scores are halved after so many reports, so that a method that is no longer called leaves.
+/// Scores are halved after this many reports, so that unused methods eventually age out.
 const HALF_LIFE_REPORTS: u32 = 600;
 
 #[derive(Debug, Default)]
@@ -21,7 +22,7 @@ pub(super) struct Methods {
     keys: BTreeMap<Box<str>, usize>,
     methods: Slab<Method>,
     reports: u32,
-    /// A buffer for the name of an HTTP method. It saves an allocation for each call.
+    /// Scratch buffer for HTTP method names, which avoids an allocation per request.
     name: String,
 }
 
@@ -29,13 +30,13 @@ pub(super) struct Methods {
 struct Method {
     name: Box<str>,
     counts: Vec<RequestCount>,
-    /// The number of open calls that hold its key.
+    /// Number of in-flight requests that hold this method's key.
     open: u32,
-    /// The number of recent calls. It decides which methods stay after a report.
+    /// Decaying request count, used to choose which methods to keep after a report.
     score: u64,
 }
 
-/// Where a call is counted.
+/// Identifies the counters that a request is recorded in.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Key {
     method: usize,
@@ -43,7 +44,7 @@ pub(super) struct Key {
 }
 
 impl Methods {
-    /// Returns the key of a call. It is valid until [`Methods::close`].
+    /// Returns a request's key, which stays valid until [`Methods::close`].
     pub(super) fn open(&mut self, request: Option<&request::Parts>, bucket_set: Option<u8>) -> Key {
         let name = match request {
             None => method::OTHER,
@@ -80,11 +81,11 @@ impl Methods {
         self.methods[key.method].open -= 1;
     }
 
-    /// Counts a call. Returns its row, to which its time and its bytes are added.
+    /// Counts a request, and returns its row so that latency and byte totals can be added.
     pub(super) fn count(&mut self, key: Key, status: Status) -> &mut RequestCount {
         let Method { counts, score, .. } = &mut self.methods[key.method];
-        // Calls to a method that the server does not know earn no score, so random paths cannot
-        // displace real methods.
+        // Methods that the server doesn't recognize earn no score, so random paths can't displace
+        // real methods.
         *score += u64::from(!status.is_unknown_method());
 
         let status = status.number();
@@ -105,7 +106,7 @@ impl Methods {
         count
     }
 
-    /// Takes the counts since the last report.
+    /// Drains the counts accumulated since the last report.
     pub(super) fn report(&mut self) -> Vec<MethodRequests> {
         self.reports = (self.reports + 1) % HALF_LIFE_REPORTS;
         let mut ranked: Vec<_> = std::mem::take(&mut self.keys).into_iter().collect();
@@ -126,8 +127,7 @@ impl Methods {
                 });
             }
 
-            // A method with open calls must stay whatever its rank, because these calls hold its
-            // key.
+            // Never evict a method with in-flight requests, because they still hold its key.
             if rank < METHODS_MAX / 2 || method.open > 0 {
                 self.keys.insert(name, key);
             } else {
@@ -139,7 +139,7 @@ impl Methods {
     }
 }
 
-/// Whether the request is a gRPC call. gRPC-Web counts too.
+/// Returns `true` for gRPC and gRPC-Web requests.
 fn is_grpc(request: &request::Parts) -> bool {
     let kind = request.headers.get(CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))

@@ -1,4 +1,4 @@
-//! The samples of the responses of one service, while a rollout compares its releases.
+//! Samples a service's responses during a rollout.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,10 +8,10 @@ use http::response;
 
 use crate::response_features::{Comparison, Reader, Sampler};
 
-/// The state of the sampling, which all groups of the service share.
+/// Sampling state shared by all of a service's groups.
 #[derive(Debug, Default)]
 pub(super) struct Sampling {
-    /// Whether `rollout` is set. Calls read this, so they take no lock while there is no rollout.
+    /// Mirrors `rollout.is_some()`, so that requests can skip the lock outside of rollouts.
     is_enabled: AtomicBool,
     rollout: Mutex<Option<Rollout>>,
 }
@@ -23,7 +23,7 @@ struct Rollout {
     sampler: Sampler,
 }
 
-/// A response that is a sample, until its call ends.
+/// A sampled response that is still being received.
 #[derive(Debug)]
 pub(super) struct Sample {
     pub(super) method: String,
@@ -33,7 +33,8 @@ pub(super) struct Sample {
 }
 
 impl Sampling {
-    /// Begins or ends the sampling. Another canary begins it anew, because it has another control.
+    /// Starts or stops sampling. Changing the canary resets the sampler, since the control changes
+    /// too.
     pub(super) fn set_canary(&self, canary: Option<&Arc<str>>, reads_bodies: bool) {
         let mut rollout = self.rollout();
         if rollout.as_ref().map(|rollout| &rollout.canary) != canary {
@@ -50,7 +51,7 @@ impl Sampling {
         self.is_enabled.load(Ordering::Relaxed)
     }
 
-    /// Returns the sample, if this response is one.
+    /// Decides whether to sample a response, and returns the new sample if so.
     pub(super) fn start_sample(
         &self,
         group: &str,
@@ -78,7 +79,7 @@ impl Sampling {
         })
     }
 
-    /// `None` if the sample cannot be compared yet.
+    /// Compares a sample with the control's baseline, or returns `None` if there isn't one yet.
     pub(super) fn compare(&self, sample: &Sample) -> Option<Comparison> {
         let kind = (&*sample.method, sample.status);
         let features = sample.reader.features();

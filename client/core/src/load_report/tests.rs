@@ -1,4 +1,4 @@
-//! Tests of what a caller reports, with simulated time.
+//! Tests for load report contents, using simulated time.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ const fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
-/// A caller of the groups v1 and v2. Each has one instance, with the name of the group.
+/// A caller that sends requests to groups v1 and v2. Each group has one instance, named after it.
 struct Caller {
     loads: Loads,
     _groups: [Arc<GroupLoad>; 2],
@@ -26,7 +26,7 @@ impl Caller {
         }
     }
 
-    /// A caller that has reported 100 answers of v1, each after this time.
+    /// Creates a caller that has already reported 100 responses from v1, each with latency `wait`.
     fn with_baseline(wait: Duration) -> Self {
         let mut caller = Self::new();
         (0..100).for_each(|_| caller.call("v1", wait, Outcome::Success));
@@ -52,7 +52,7 @@ impl Caller {
         self.end(group, &call, outcome);
     }
 
-    /// The calls and the failed calls of a group in the next report.
+    /// Takes a report and returns the group's `(requests, failures)`.
     fn report(&self, group: &str) -> (u64, u64) {
         let mut reports = self.loads.report(self.now, true).into_iter();
         let report = reports.find(|report| *report.group == *group).unwrap();
@@ -61,7 +61,7 @@ impl Caller {
 }
 
 #[test]
-fn reports_have_the_calls_since_the_last_report() {
+fn report_covers_requests_since_the_previous_report() {
     let mut caller = Caller::new();
     for outcome in [Outcome::Failure, Outcome::ClientError, Outcome::Success] {
         caller.call("v1", ms(30), outcome);
@@ -70,7 +70,7 @@ fn reports_have_the_calls_since_the_last_report() {
     let _open = caller.start("v1");
     let reports = caller.loads.report(caller.now + ms(500), false);
     let [report] = &reports[..] else {
-        panic!("v2 was not called: {reports:?}");
+        panic!("expected a report for v1 only: {reports:?}");
     };
     let counts = &report.counts;
     assert_eq!((counts.requests, counts.latency_total), (3, ms(30)));
@@ -86,7 +86,7 @@ fn reports_have_the_calls_since_the_last_report() {
 }
 
 #[test]
-fn call_that_hangs_fails_once_whatever_its_end() {
+fn hung_request_counts_as_one_failure_regardless_of_outcome() {
     for outcome in [Outcome::Success, Outcome::Failure, Outcome::Canceled] {
         for group in ["v1", "v2"] {
             let mut caller = Caller::with_baseline(ms(5));
@@ -103,7 +103,7 @@ fn call_that_hangs_fails_once_whatever_its_end() {
 }
 
 #[test]
-fn slow_answers_of_a_canary_do_not_become_usual() {
+fn slow_canary_does_not_raise_the_baseline() {
     let mut caller = Caller::with_baseline(ms(5));
     (0..10).for_each(|_| caller.call("v2", ms(20_000), Outcome::Success));
     caller.report("v2");
@@ -113,7 +113,7 @@ fn slow_answers_of_a_canary_do_not_become_usual() {
 }
 
 #[test]
-fn calls_that_hang_fail_also_when_their_group_has_most_answers() {
+fn hung_requests_are_detected_in_the_busiest_group() {
     let mut caller = Caller::with_baseline(ms(5));
     (0..200).for_each(|_| caller.call("v2", ms(5), Outcome::Success));
     let _hanging = caller.start("v2");
@@ -161,7 +161,7 @@ fn long_stream_that_the_caller_drops_is_a_success() {
 }
 
 #[test]
-fn call_that_is_given_up_fails_only_after_an_unusual_wait() {
+fn canceled_request_fails_only_after_an_unusually_long_wait() {
     for (baseline, wait, expected) in [(5, 50, (0, 0)), (5, 200, (1, 1)), (900, 1_000, (0, 0))] {
         let mut caller = Caller::with_baseline(ms(baseline));
         caller.call("v2", ms(wait), Outcome::Canceled);
@@ -170,7 +170,7 @@ fn call_that_is_given_up_fails_only_after_an_unusual_wait() {
 }
 
 #[test]
-fn early_hedges_fail_only_an_instance_that_answers_nothing() {
+fn early_hedges_only_count_against_an_unresponsive_instance() {
     let mut caller = Caller::with_baseline(ms(2));
     for _ in 0..20 {
         caller.call("v2", ms(20), Outcome::Superseded);
@@ -182,7 +182,7 @@ fn early_hedges_fail_only_an_instance_that_answers_nothing() {
 }
 
 #[test]
-fn call_that_ends_without_instance_is_reported_once() {
+fn request_that_finds_no_instance_is_reported_once() {
     let (loads, now) = (Loads::new(&"catalog".into()), Instant::now());
     loads.wait(true, None).found();
     drop(loads.wait(false, None));

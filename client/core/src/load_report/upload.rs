@@ -15,7 +15,7 @@ pub struct Upload(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// The total length of all stalls, except the current one.
+    /// Total time spent stalled, excluding the current stall.
     stalled: Duration,
     stalled_since: Option<Instant>,
     has_failed: bool,
@@ -39,12 +39,14 @@ impl Upload {
         self.state().has_failed = true;
     }
 
-    /// Whether the body failed, or the request has spent most of its time waiting for it.
+    /// Returns `true` if the body failed, or the request spent most of its time waiting for the
+    /// body.
     pub(super) fn caused_delay(&self, started: Instant, now: Instant) -> bool {
         let state = self.state();
         let elapsed = now.saturating_duration_since(started);
 
-        // If it's the instance's turn, it's only excused if it has had hardly any of the time.
+        // If the body isn't stalled now, we're waiting on the instance, so only blame the upload if
+        // stalls took up nearly all of the elapsed time.
         let share = if state.stalled_since.is_some() {
             0.5
         } else {
@@ -57,7 +59,8 @@ impl Upload {
         self.state().has_failed
     }
 
-    /// Whether the body failed, or the server may have given up waiting for the rest of it.
+    /// Returns `true` if the body failed, or stalled long enough that the server may have timed
+    /// out.
     pub(super) fn caused_error(&self, now: Instant) -> bool {
         let state = self.state();
         let is_overdue =

@@ -1,7 +1,8 @@
-//! How long calls wait for their response headers, and which of them wait too long.
+//! Detects hung requests by tracking how long responses normally take.
 //!
-//! A call hangs if it waits far longer than is usual for the service. The group that has answered
-//! most calls sets what is usual, so a canary cannot set its own limit.
+//! A request is hung if it waits for response headers far longer than the service's baseline. The
+//! baseline comes from the group with the most responses, so a slow canary can't raise its own
+//! threshold.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,43 +14,42 @@ use trimtab_proto::latency::Latencies;
 use crate::load_report::methods::Key;
 use crate::load_report::upload::Upload;
 
-/// A wait is far longer than usual if it is this many times as long.
+/// Multiple of the baseline at which a request is considered hung.
 const HANG_FACTOR: u32 = 4;
 
-/// A call that still waits never hangs before this time.
+/// Minimum wait before an in-flight request can be considered hung.
 const HANG_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
-/// A call that is given up does not hang if its instance was silent for less than this time.
+/// Minimum time that an instance must be unresponsive before a canceled request counts as hung.
 const UNRESPONSIVE_MIN: Duration = Duration::from_millis(100);
 
-/// A call without an answer may be a long poll. Its wait counts as usual up to this time. This is
-/// also the longest usual wait of a service that has not answered yet.
+/// Cap on how much a suspected long poll can raise the baseline. Also serves as the baseline until
+/// the service's first response.
 const LONG_POLL: Duration = Duration::from_secs(30);
 
-/// A group needs this many answers before it can lower the wait that counts as a long poll. With
-/// fewer, it may have had no long poll by chance.
+/// Responses that a group needs before it can lower the long-poll estimate. With fewer, it may
+/// simply not have received a long poll yet.
 const RESPONSES_MIN: u64 = 100;
 
-/// Answers are remembered for one to two times this period.
+/// Window length. The baseline covers the current and previous windows.
 const PERIOD: Duration = Duration::from_secs(5 * 60);
 
-/// The waits of the calls to one group.
+/// Tracks a group's response times and the requests still waiting for a response.
 #[derive(Debug, Default)]
 pub(super) struct HangDetector {
-    /// The calls without response headers. An entry is `None` if its call was already counted as
-    /// failed.
+    /// Requests waiting for response headers. An entry becomes `None` once it's counted as hung.
     waiting: Slab<Option<Waiting>>,
     current: ResponseTimes,
     previous: ResponseTimes,
     period_start: Option<Instant>,
     last_response: Option<Instant>,
-    /// The start of the first call to each instance that was given up since its last answer.
+    /// For each instance, the start time of the first request canceled since its last response.
     unresponsive_since: BTreeMap<Arc<str>, Instant>,
-    /// What was usual for the service at the last report.
+    /// The service-wide baseline as of the last report.
     service_baseline: Option<Baseline>,
 }
 
-/// A call without response headers.
+/// A request that is waiting for response headers.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) started: Instant,
@@ -64,14 +64,14 @@ struct ResponseTimes {
     longest: Duration,
 }
 
-/// The usual waits of a group.
+/// A group's typical response times.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Baseline {
-    /// The number of answers that these times come from.
+    /// Sample size.
     responses: u64,
     median: Duration,
     longest: Duration,
-    /// How long the group's oldest call has waited while other calls were answered.
+    /// How long the oldest pending request had been waiting at the time of the latest response.
     long_poll: Duration,
 }
 
@@ -80,9 +80,8 @@ impl Baseline {
     pub(super) fn from_groups(groups: &[Baseline]) -> Option<Baseline> {
         let main = *groups.iter().max_by_key(|group| group.responses)?;
 
-        // Late in a rollout the canary has most answers, and its calls that hang look like long
-        // polls. Real long polls would show in the other groups too, so the shortest such wait of
-        // any group is used.
+        // Late in a rollout the canary has the most responses, and its hung requests would pass for
+        // long polls. Real long polls appear in every group, so take the minimum across groups.
         let others = groups
             .iter()
             .filter(|group| group.responses >= RESPONSES_MIN);
@@ -92,7 +91,7 @@ impl Baseline {
 }
 
 impl HangDetector {
-    /// Adds a call. Returns its key for [`HangDetector::remove`].
+    /// Starts tracking a request and returns its key for [`HangDetector::remove`].
     pub(super) fn insert(&mut self, request: Waiting) -> usize {
         self.waiting.insert(Some(request))
     }
@@ -103,12 +102,13 @@ impl HangDetector {
         }
     }
 
-    /// Removes a call. Returns `false` if [`HangDetector::take_hanging`] has already returned the call.
+    /// Stops tracking a request. Returns `false` if [`HangDetector::take_hanging`] already returned
+    /// it.
     pub(super) fn remove(&mut self, key: usize) -> bool {
         self.waiting.try_remove(key).flatten().is_some()
     }
 
-    /// Records a response that is not a failure.
+    /// Adds a healthy response to the baseline.
     pub(super) fn record_response(&mut self, instance: &str, started: Instant, now: Instant) {
         let wait = now.saturating_duration_since(started);
         self.current.waits.count(wait);
@@ -117,10 +117,11 @@ impl HangDetector {
         self.unresponsive_since.remove(instance);
     }
 
-    /// Records that a call was given up without a response. Returns whether it hung.
+    /// Records a request that was canceled before its response, returning `true` if it counts as
+    /// hung.
     ///
-    /// Hedges and short timeouts end each call early. So the silence of the instance is measured
-    /// across consecutive calls.
+    /// Hedging and short timeouts cut individual requests short, so unresponsiveness is measured
+    /// across consecutive requests to the instance.
     pub(super) fn record_cancellation(
         &mut self,
         instance: &Arc<str>,
@@ -129,8 +130,8 @@ impl HangDetector {
     ) -> bool {
         let baseline = self.service_baseline.or_else(|| self.baseline());
         let median = baseline.map_or(Duration::ZERO, |baseline| baseline.median);
-        // A call that was given up within twice the median wait says nothing about the instance,
-        // because a healthy instance often needs that long.
+        // Ignore cancellations within twice the median, since healthy instances often take that
+        // long.
         if now.saturating_duration_since(started) < median * HANG_FACTOR / 2 {
             return false;
         }
@@ -143,14 +144,14 @@ impl HangDetector {
         now.saturating_duration_since(since) >= UNRESPONSIVE_MIN.max(median * HANG_FACTOR)
     }
 
-    /// The usual waits of this group. `None` without recent answers.
+    /// Returns this group's baseline, or `None` if it has no recent responses.
     pub(super) fn baseline(&self) -> Option<Baseline> {
         let mut waits = self.current.waits;
         waits.add(&self.previous.waits);
         let median = waits.quantile(0.5)?;
 
-        // If the group has answered other calls while its oldest call waited, that call may be a
-        // long poll. Its wait up to the last answer then counts as usual.
+        // If the group kept responding while its oldest request waited, that request may be a long
+        // poll. Treat its wait up to the latest response as normal.
         let oldest = self
             .waiting
             .iter()
@@ -170,8 +171,10 @@ impl HangDetector {
         })
     }
 
-    /// Returns the calls that still wait and hang, each of them once. `service_baseline` has the
-    /// usual waits of the service now, if it has recent answers.
+    /// Returns the pending requests that are now considered hung. Each is returned only once.
+    ///
+    /// `service_baseline` is `None` if the service has no recent responses, in which case the last
+    /// known baseline applies.
     pub(super) fn take_hanging(
         &mut self,
         service_baseline: Option<Baseline>,
@@ -194,7 +197,7 @@ impl HangDetector {
             .collect()
     }
 
-    /// Forgets what is older than the previous period.
+    /// Starts a new window when one is due, discarding data older than the previous window.
     pub(super) fn rotate_window(&mut self, now: Instant) {
         let start = *self.period_start.get_or_insert(now);
         if now.saturating_duration_since(start) >= PERIOD {

@@ -1,4 +1,5 @@
-//! Finds the traits in the start of a body. It copies that start, and delays nothing.
+//! Extracts features from the start of a response body. Works on a copy, so the response is never
+//! held back.
 
 use bytes::Buf;
 use http::HeaderMap;
@@ -6,17 +7,17 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 use super::{FIELD, Features, UTF_8, head, identifier};
 
-/// The most bytes of a body that are read.
+/// Maximum number of body bytes to inspect.
 const BYTES_MAX: usize = 8 << 10;
 
-/// The longest start of a character that can be cut off.
+/// Maximum length of a truncated UTF-8 sequence.
 const PARTIAL_CHAR_BYTES_MAX: usize = 3;
 
-/// Reads one response while it passes.
+/// Collects a response's features as its body streams through.
 #[derive(Debug)]
 pub struct Reader {
     features: Features,
-    /// The format in which the body is read. `None` if the body is not read.
+    /// How to parse the body, or `None` to ignore it.
     format: Option<Format>,
     start: Vec<u8>,
     /// Whether the body has more bytes than `start`.
@@ -32,7 +33,7 @@ enum Format {
 }
 
 impl Reader {
-    /// Begins with the headers. The body is read only if `reads_body` is set.
+    /// Creates a reader from the response headers. The body is ignored unless `reads_body` is set.
     pub fn new(headers: &HeaderMap, reads_body: bool) -> Reader {
         let media_type = head::media_type(headers);
         let format = match (&*media_type, head::family(&media_type)) {
@@ -55,7 +56,7 @@ impl Reader {
         }
     }
 
-    /// Adds the next part of the body.
+    /// Appends a chunk of the body.
     pub fn add(&mut self, data: &impl Buf) {
         if self.format.is_some() && !self.is_truncated {
             let length = data.chunk().len().min(BYTES_MAX - self.start.len());
@@ -64,12 +65,12 @@ impl Reader {
         }
     }
 
-    /// Records that the caller has read the body to its end.
+    /// Records that the body was read to completion.
     pub fn end(&mut self) {
         self.has_ended = true;
     }
 
-    /// The traits of all that was added.
+    /// Returns the features found so far.
     pub fn features(&self) -> Features {
         let is_complete = self.has_ended && !self.is_truncated;
         let mut features = self.features.clone();
@@ -81,8 +82,7 @@ impl Reader {
             Some(format) => {
                 let valid = str::from_utf8(&self.start)
                     .map_or_else(|error| error.valid_up_to(), |text| text.len());
-                // The start of a longer body can end within a character. That must not count as
-                // invalid UTF-8.
+                // Truncation can split a character, which shouldn't count as invalid UTF-8.
                 let invalid_bytes_max = if is_complete {
                     0
                 } else {
@@ -94,7 +94,8 @@ impl Reader {
 
                 if format == Format::Json {
                     add_keys(&mut features, &self.start);
-                    // GraphQL and JSON:API send errors as a list. A release may stop sending those.
+                    // GraphQL and JSON:API return errors in a list. Don't treat those as items,
+                    // since a healthy release may stop returning them.
                     features.has_items = has_items(&self.start)
                         && !features.names.iter().any(|name| name == "field errors");
                     features.knows_fields = is_complete;
@@ -106,8 +107,10 @@ impl Reader {
     }
 }
 
-/// Finds each `"name":` at any depth. The text within a JSON string never matches, because its
-/// quotes are escaped. So no parser is needed, and the JSON may be cut or invalid.
+/// Adds a feature for each `"name":` at any depth.
+///
+/// Quotes inside JSON strings are escaped, so string contents never match. This avoids the need for
+/// a parser and tolerates truncated or invalid JSON.
 fn add_keys(features: &mut Features, json: &[u8]) {
     let parts = || json.split(|byte| *byte == b'"');
     for (quoted, after) in parts().skip(1).zip(parts().skip(2)) {
@@ -125,9 +128,9 @@ fn has_items(json: &[u8]) -> bool {
     arrays.any(|array| array.trim_ascii_start().starts_with(b"{"))
 }
 
-/// Finds the top-level fields of the first message. Protobuf leaves out a field that is empty.
+/// Adds a feature for each top-level field in the first message. Protobuf omits empty fields.
 fn add_field_numbers(features: &mut Features, body: &[u8], is_complete: bool) {
-    // A frame has a flag for compression, and the length of its message.
+    // A gRPC frame starts with a compression flag and a four-byte message length.
     let Some((&[0, a, b, c, d], rest)) = body.split_first_chunk() else {
         features.knows_fields = is_complete && body.is_empty();
         return;

@@ -1,11 +1,11 @@
-//! The traits in the headers of a response.
+//! Extracts features from response headers.
 
 use http::header::{CONTENT_TYPE, HeaderMap, SET_COOKIE};
 
 use super::{Features, identifier};
 
-/// Headers that are no traits. They describe the connection, the server, a cache or the kind of
-/// compression, and a healthy release can change any of that.
+/// Headers that a healthy release is free to change, because they describe the connection, server,
+/// cache or compression scheme.
 const IGNORED_HEADERS: [&str; 14] = [
     "accept-ranges",
     "age",
@@ -23,8 +23,8 @@ const IGNORED_HEADERS: [&str; 14] = [
     "x-powered-by",
 ];
 
-/// More headers that are no traits. Browsers no longer read them, so a new version of a framework
-/// may drop them.
+/// Headers that browsers no longer use. These are ignored because a framework upgrade may drop
+/// them.
 const OBSOLETE_HEADERS: [&str; 6] = [
     "expect-ct",
     "p3p",
@@ -34,8 +34,8 @@ const OBSOLETE_HEADERS: [&str; 6] = [
     "x-xss-protection",
 ];
 
-/// The attributes of a cookie that are traits. Any other text after a semicolon could be a part of
-/// the cookie's value, which must not be reported.
+/// Cookie attributes that count as features. Any other text after a semicolon could be part of the
+/// cookie's value, which must never be reported.
 const COOKIE_ATTRIBUTES: [&str; 8] = [
     "domain",
     "expires",
@@ -80,7 +80,7 @@ pub(super) fn features(headers: &HeaderMap) -> Features {
     features
 }
 
-/// Adds the name and the known attributes of the cookie in one `Set-Cookie` header.
+/// Adds features for the cookie name and known attributes in a `Set-Cookie` header.
 fn add_cookie(features: &mut Features, header: &[u8]) {
     // A cookie without `=` has only a value.
     let has_name = header
@@ -110,21 +110,23 @@ fn add_cookie(features: &mut Features, header: &[u8]) {
     }
 }
 
-/// Returns the content type in lower case and without parameters, or else an empty text.
+/// Returns the lowercase content type without parameters, or an empty string if there is none.
 pub(super) fn media_type(headers: &HeaderMap) -> String {
     let value = headers.get(CONTENT_TYPE).map(|value| value.as_bytes());
     let first = value.and_then(|value| value.split(|byte| *byte == b';').next());
     String::from_utf8_lossy(first.unwrap_or_default().trim_ascii()).to_ascii_lowercase()
 }
 
-/// The family of a media type, such as `json` or `image`. Exact types are not compared, because an
-/// upgrade may change `application/javascript` to `text/javascript`.
+/// Returns a media type's family, such as `json` or `image`.
+///
+/// Comparing families tolerates harmless changes, such as `application/javascript` becoming
+/// `text/javascript`.
 pub(super) fn family(media_type: &str) -> Option<&str> {
     let (kind, subtype) = media_type.split_once('/')?;
     Some(match (kind, subtype.rsplit('+').next()?) {
         ("image" | "video" | "audio" | "font", _) => kind,
         _ if subtype == "xhtml+xml" => "html",
-        // gRPC with JSON has frames around its messages.
+        // `grpc+json` bodies are framed, so they aren't plain JSON.
         _ if subtype.starts_with("grpc") => return None,
         (_, suffix @ ("json" | "html" | "css" | "xml")) => suffix,
         (_, "javascript" | "x-javascript" | "ecmascript") => "javascript",

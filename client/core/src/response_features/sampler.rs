@@ -1,42 +1,44 @@
-//! Chooses the responses whose traits are read, and compares them with the usual ones.
+//! Chooses which responses to sample, and compares their features with the control's baseline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::{FIELD, Features, is_body_feature};
 
-/// The most pairs of a method and a status. Further ones are not sampled.
+/// Maximum `(method, status)` pairs to track. Additional pairs aren't sampled.
 const KINDS_MAX: usize = 256;
 
-/// The most traits that are followed in one [`Profile`], and the most that one sample reports.
+/// Limits on the features tracked per [`Profile`] and reported missing per sample.
 const NAMES_MAX: usize = 64;
 const MISSING_MAX: usize = 8;
 
-/// The control must have had so many samples before anything is compared.
+/// Control samples required before comparisons start.
 const SAMPLES_MIN: u32 = 5;
 
-/// Only so many samples of the control are learned. If the control breaks later, its errors must
-/// not become the usual responses, because a healthy canary would lack their traits.
+/// The baseline is frozen after this many control samples.
+///
+/// If the control broke later and its error responses became the baseline, a healthy canary would
+/// appear to be missing features.
 const BASELINE_SAMPLES: u32 = 32;
 
-/// A trait is usual if this share of the control's samples has it.
+/// Fraction of control samples that must include a feature for it to be expected.
 const EXPECTED_RATIO: f64 = 0.9;
 
 /// How many empty lists in a row a release may return while the other release returns items. An
 /// identical release reaches this streak in at most 1 of 1,000 samples.
 const EMPTY_STREAK_MAX: u32 = 10;
 
-/// The rate of calls is an average over half of this time or more.
+/// Request rates are averaged over a window that is halved whenever it reaches this length.
 const RATE_WINDOW: Duration = Duration::from_secs(60);
 
-/// The samples of one service, during one rollout.
+/// Samples a service's responses for the duration of one rollout.
 #[derive(Debug, Default)]
 pub struct Sampler(BTreeMap<u16, BTreeMap<String, Kind>>);
 
-/// The result for one sample.
+/// The result of comparing a sample with the baseline.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub struct Comparison {
-    /// The usual traits that it lacks: the first 8 by name.
+    /// Expected features that the sample lacks, sorted by name and limited to 8.
     pub missing: Vec<String>,
     /// Whether any fields could be compared.
     pub has_fields: bool,
@@ -44,18 +46,17 @@ pub struct Comparison {
     pub is_compressed: bool,
 }
 
-/// The responses with one method and status.
+/// Sampling state for one `(method, status)` pair.
 #[derive(Debug)]
 struct Kind {
-    /// The number of recent calls and the time since which they count. The control comes first,
-    /// and then the canary.
+    /// Recent request count and window start, as `[control, canary]`.
     requests: [(f64, Instant); 2],
     headers: Profile,
     /// Learned only from bodies that were read, because some callers ask for compression.
     bodies: Profile,
     /// Learned only from non-empty lists, because an empty one says nothing about its items.
     items: Profile,
-    /// The control's recent lists, then the canary's.
+    /// Empty-list tracking, as `[control, canary]`.
     lists: [Lists; 2],
 }
 
@@ -67,20 +68,20 @@ struct Lists {
     empty_streak: u32,
 }
 
-/// What was learned from some of the control's samples.
+/// Feature frequencies learned from the control's samples.
 #[derive(Debug, Default)]
 struct Profile {
     samples: u32,
-    /// The share of the control's samples that have each trait.
+    /// Fraction of samples that included each feature.
     shares: BTreeMap<String, f64>,
 }
 
 impl Sampler {
-    /// Counts a response, and decides whether it is a sample. `random` is from 0 to 1.
+    /// Counts a response and returns `true` if it should be sampled. `random` must be from 0 to 1.
     ///
-    /// Each release gets about one sample a second for each method and status. All responses have
-    /// the same chance. Taking the first one of each second would favour the first call of a burst
-    /// in a release with many calls, but not in one with few.
+    /// The target is about one sample per second for each release, method and status, with every
+    /// response equally likely. Taking the first response in each second would instead bias the
+    /// busier release's samples toward the start of bursts.
     pub fn wants(
         &mut self,
         (method, status): (&str, u16),
@@ -106,7 +107,8 @@ impl Sampler {
 
         let (requests, since) = &mut kind.requests[usize::from(is_canary)];
         let mut elapsed = now.saturating_duration_since(*since);
-        // Halving both the count and its time keeps the rate, and makes old calls count less.
+        // Halving both the count and the window preserves the rate while discounting older
+        // requests.
         if elapsed >= RATE_WINDOW {
             elapsed /= 2;
             *requests /= 2.0;
@@ -114,14 +116,14 @@ impl Sampler {
         }
         *requests += 1.0;
 
-        // The chance is (seconds + 1) / calls, which gives about one sample a second.
+        // A probability of (seconds + 1) / requests yields about one sample per second.
         random * *requests < elapsed.as_secs_f64() + 1.0
     }
 
-    /// Compares a sample with the control's earlier ones. `None` if those are too few.
+    /// Compares a sample with the baseline, or returns `None` if there are too few control samples.
     ///
-    /// A sample of the control is compared too, before it is learned. So both releases lack an
-    /// optional trait equally often.
+    /// Control samples are also compared, before being added to the baseline, so an optional
+    /// feature is reported missing equally often for both releases.
     pub fn compare(
         &mut self,
         (method, status): (&str, u16),
@@ -140,9 +142,10 @@ impl Sampler {
 }
 
 impl Kind {
-    /// Records whether a sample has list items, and returns whether it should have their fields.
+    /// Records whether a sample has list items, and returns `true` if item fields should be
+    /// expected in it.
     ///
-    /// Each caller decides this for itself, since some get far more empty lists than others.
+    /// This is decided per caller, since some callers get far more empty lists than others.
     fn track_lists(&mut self, is_canary: bool, features: &Features) -> bool {
         let [control, canary] = &mut self.lists;
         let (own, other) = if is_canary {
@@ -183,8 +186,8 @@ impl Kind {
             self.bodies.learn(features, is_body_feature);
         }
 
-        // A control that breaks later may send its errors as a list, so items are only learned
-        // from the first bodies too.
+        // Freeze the item baseline along with the body baseline, in case the control breaks later
+        // and starts returning lists of errors.
         if features.has_items && self.bodies.samples < BASELINE_SAMPLES {
             self.items.learn(features, is_body_feature);
         }
@@ -199,9 +202,10 @@ impl Profile {
             .map(|(name, _)| name)
     }
 
-    /// Updates the shares of the traits with a sample of the control. A trait that most samples
-    /// lack is forgotten. Otherwise names that are data, such as ids, would use up the room for
-    /// traits.
+    /// Updates feature frequencies from a control sample.
+    ///
+    /// Features missing from most samples are evicted, so that one-off names such as IDs can't fill
+    /// the table.
     fn learn(&mut self, features: &Features, should_learn: fn(&str) -> bool) {
         if self.samples == BASELINE_SAMPLES {
             return;
@@ -234,7 +238,7 @@ mod tests {
     const KIND: (&str, u16) = ("GET /", 200);
 
     #[test]
-    fn each_call_of_a_burst_has_the_same_chance() {
+    fn requests_in_a_burst_are_sampled_uniformly() {
         let (mut sampler, mut random) = (Sampler::default(), SmallRng::seed_from_u64(1));
         let (start, mut samples) = (Instant::now(), [0_u32; 10]);
         for second in 0..2_000 {
@@ -247,8 +251,8 @@ mod tests {
         assert!(samples.iter().all(is_a_tenth), "{samples:?}");
     }
 
-    /// Alternates between the releases, which each cycle through their bodies. Returns everything
-    /// that the canary was reported to lack.
+    /// Alternates control and canary samples, cycling through the given bodies, and returns every
+    /// feature reported missing from the canary.
     fn missing_fields(control: &[&str], canary: &[&str]) -> Vec<String> {
         let json = http::HeaderValue::from_static("application/json");
         let headers = http::HeaderMap::from_iter([(http::header::CONTENT_TYPE, json)]);

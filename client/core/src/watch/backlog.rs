@@ -1,7 +1,7 @@
-//! Responses that have arrived and are not applied yet.
+//! Coalesces watch responses that are waiting to be applied.
 //!
-//! The time to apply a delta grows with the size of the view, and a large service can change faster
-//! than its deltas are applied. So the waiting deltas of a service are merged into one.
+//! Applying a delta takes time proportional to the view's size, so a large service can change
+//! faster than the client can keep up. Merging each service's pending deltas lets it catch up.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem::take;
@@ -9,16 +9,15 @@ use std::mem::take;
 use trimtab_proto::v1::watch_response::Kind;
 use trimtab_proto::v1::{Instance, InstanceStatusChange, ViewDelta, WatchResponse};
 
-/// Returns responses with the same effect as `responses`, with consecutive deltas of each service
-/// merged.
+/// Merges each service's consecutive deltas, preserving the overall effect of `responses`.
 pub fn merge_deltas(responses: Vec<WatchResponse>) -> Vec<WatchResponse> {
     let mut chains: Vec<Chain> = Vec::new();
-    // The chain that the next delta of each service can continue.
+    // For each service, the chain that its next delta can extend.
     let mut open: HashMap<String, ChainEnd> = HashMap::new();
 
     for response in responses {
-        // Merging moves a delta forward, to the start of its chain. The delta must not overtake
-        // another kind of response or a change of `possibly_stale`, so these close all chains.
+        // Merging moves a delta earlier, to the start of its chain. Close all chains on any other
+        // response or a change in `possibly_stale`, so that no delta is reordered across them.
         let was_stale = chains.last().map(|chain| chain.first.possibly_stale);
         let is_delta = matches!(response.kind, Some(Kind::Delta(_)));
         if !is_delta || was_stale != Some(response.possibly_stale) {
@@ -48,17 +47,17 @@ pub fn merge_deltas(responses: Vec<WatchResponse>) -> Vec<WatchResponse> {
     chains.into_iter().map(Chain::into_response).collect()
 }
 
-/// A response, and the later deltas that continue it.
+/// A response and the subsequent deltas to merge into it.
 struct Chain {
     first: WatchResponse,
     later: Vec<ViewDelta>,
 }
 
-/// Where the next delta of a service can be appended.
+/// The tail of a service's open chain.
 struct ChainEnd {
-    /// The position of the chain among all chains.
+    /// Index into the list of chains.
     position: usize,
-    /// The revision after the last delta of the chain.
+    /// The revision that the chain's last delta produces.
     revision: u64,
 }
 
@@ -126,7 +125,8 @@ fn merge(merged: &mut ViewDelta, later: Vec<ViewDelta>) {
         merged.route_revision = route_revision.max(merged.route_revision);
         merged.address_reuse_revision = address_reuse_revision.max(merged.address_reuse_revision);
 
-        // A delta first removes groups. Then it sets the others, in their order.
+        // Group removals are applied before updates, so discard earlier updates that would bring a
+        // removed group back.
         merged
             .groups
             .retain(|group| !removed_groups.contains(&group.name));
@@ -145,7 +145,7 @@ fn merge(merged: &mut ViewDelta, later: Vec<ViewDelta>) {
     }
 }
 
-/// Moves the changes of instances from a delta to `changes`, by id.
+/// Drains a delta's instance changes into `changes`, which is keyed by instance ID.
 fn move_instances(delta: &mut ViewDelta, changes: &mut BTreeMap<String, InstanceChange>) {
     for id in take(&mut delta.removed_instances) {
         changes.insert(id, InstanceChange::Removed);

@@ -1,33 +1,35 @@
-//! Decides when this process may use a registry other than the known registry.
+//! Decides when to switch to a registry with a different cluster ID.
 //!
-//! Another registry can answer at a known endpoint for two reasons. The known registry was
-//! replaced, or a single replica lost its data and founded a new registry. So this process first
-//! searches for the known registry at the other endpoints.
+//! An unexpected cluster ID means either that the registry was replaced, or that one replica lost
+//! its data and bootstrapped a new cluster. To tell these apart, the client first looks for the
+//! original cluster at its other endpoints.
 
 use std::time::{Duration, Instant};
 
 use crate::watch::search::search_min;
 
-/// How long callers search for the known registry.
+/// How long callers look for the original cluster before switching.
 pub const CALLER_SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long instances search for the known registry. It is shorter, so that callers find the
-/// instances in the new registry.
+/// How long instances look for the original cluster before switching.
+///
+/// This is shorter than the callers' timeout, so that instances have registered with the new
+/// cluster by the time callers arrive.
 pub const INSTANCE_SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Records at which endpoints another registry answers.
+/// Tracks which endpoints respond with an unexpected cluster ID.
 #[derive(Debug)]
 pub struct MismatchTracker {
     search: Duration,
-    /// Whether the last answer of each endpoint came from another registry.
+    /// Whether each endpoint's latest response came from a different cluster.
     mismatched: Vec<bool>,
-    /// The time of the first answer from another registry.
+    /// When the first mismatch was seen.
     since: Option<Instant>,
 }
 
 impl MismatchTracker {
-    /// Creates the state for this number of configured endpoints. `search` is the longest time for
-    /// which the known registry is searched.
+    /// Creates a tracker for the given number of endpoints. `search` limits how long to look for
+    /// the original cluster.
     pub fn new(endpoints: usize, search: Duration) -> Self {
         Self {
             search,
@@ -36,7 +38,7 @@ impl MismatchTracker {
         }
     }
 
-    /// Call it when another registry answered at the endpoint at `position`.
+    /// Records that the endpoint at `position` belongs to a different cluster.
     pub fn record_mismatch(&mut self, position: usize, now: Instant) {
         self.since.get_or_insert(now);
         if let Some(mismatched) = self.mismatched.get_mut(position) {
@@ -44,33 +46,33 @@ impl MismatchTracker {
         }
     }
 
-    /// Call it when the endpoint at `position` did not answer. It may be a replica of the known
-    /// registry.
+    /// Records that the endpoint at `position` didn't respond, so it may still belong to the
+    /// original cluster.
     pub fn record_unreachable(&mut self, position: usize) {
         if let Some(mismatched) = self.mismatched.get_mut(position) {
             *mismatched = false;
         }
     }
 
-    /// Call it when the known registry answered.
+    /// Records a response from the original cluster, which ends the search.
     pub fn record_match(&mut self) {
         self.since = None;
         self.mismatched.fill(false);
     }
 
-    /// The position of an endpoint whose last answer came from another registry.
+    /// Returns the index of an endpoint whose latest response came from a different cluster.
     pub fn position(&self) -> Option<usize> {
         self.mismatched.iter().position(|mismatched| *mismatched)
     }
 
-    /// Whether this process may use another registry now.
+    /// Returns `true` if the search is over and a different cluster may be used.
     pub fn can_switch(&self, now: Instant) -> bool {
         let Some(since) = self.since else {
             return false;
         };
 
-        // If another registry answers at all endpoints, the known one is gone, and the search can
-        // end early. A silent endpoint may still be a replica of the known registry.
+        // If every endpoint reports a different cluster, the original is gone and the search can
+        // end early. An unreachable endpoint could still belong to the original.
         let all_mismatched = self.mismatched.iter().all(|mismatched| *mismatched);
         let searched = now.saturating_duration_since(since);
         (all_mismatched && searched >= search_min(self.mismatched.len())) || searched >= self.search
@@ -84,7 +86,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn other_registry_is_used_at_once_if_it_answers_at_all_endpoints() {
+    fn switches_immediately_if_every_endpoint_mismatches() {
         let now = Instant::now();
         let mut other = MismatchTracker::new(3, CALLER_SEARCH_TIMEOUT);
         for position in 0..3 {
@@ -95,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn known_registry_is_searched_behind_a_single_endpoint() {
+    fn retries_a_single_endpoint_before_switching() {
         let now = Instant::now();
         let mut other = MismatchTracker::new(1, CALLER_SEARCH_TIMEOUT);
         other.record_mismatch(0, now);
@@ -104,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn other_registry_is_used_late_if_an_endpoint_is_silent() {
+    fn waits_for_the_timeout_if_an_endpoint_is_unreachable() {
         let now = Instant::now();
         let mut other = MismatchTracker::new(2, CALLER_SEARCH_TIMEOUT);
         other.record_mismatch(0, now);
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn other_registry_is_not_used_while_the_known_one_answers() {
+    fn never_switches_while_the_original_cluster_responds() {
         let now = Instant::now();
         let mut other = MismatchTracker::new(2, CALLER_SEARCH_TIMEOUT);
         for round in 0..20 {

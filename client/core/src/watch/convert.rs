@@ -1,4 +1,4 @@
-//! Converts views and policies from the wire.
+//! Conversions to and from the wire format for views and policies.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -18,8 +18,7 @@ use crate::view::{Group, GroupState, Instance, InstanceStatus, View};
 /// overflow.
 const WEIGHT_MAX: u32 = 10_000;
 
-/// Creates a view from a message and from instances with their groups. The instances must be sorted
-/// by id.
+/// Builds a view from a message and `(group, instance)` pairs, which must be sorted by instance ID.
 pub(super) fn view_from_wire(
     message: &wire::View,
     instances: impl Iterator<Item = (Arc<str>, Instance)>,
@@ -106,15 +105,14 @@ fn outliers_from_wire(outliers: &wire::OutlierPolicy) -> OutlierPolicy {
     }
 }
 
-/// A negative duration becomes 0.
+/// Converts a duration, treating a missing or negative one as zero.
 fn duration_from_wire(duration: Option<prost_types::Duration>) -> Duration {
     duration
         .and_then(|duration| trimtab_proto::duration::parse(&duration))
         .unwrap_or_default()
 }
 
-/// A duration that protobuf cannot represent becomes the longest possible duration. The registry
-/// refuses it.
+/// Durations too large for protobuf saturate at the maximum, which the registry rejects.
 impl From<&Policy> for wire::RoutePolicy {
     fn from(policy: &Policy) -> Self {
         let duration = |duration: Duration| {
@@ -158,7 +156,7 @@ fn state_from_wire(state: wire::GroupState) -> GroupState {
         wire::GroupState::RolledBack | wire::GroupState::TornDown => GroupState::RolledBack,
         wire::GroupState::Remote => GroupState::Remote,
         wire::GroupState::Retiring => GroupState::Retiring,
-        // A group whose state only a newer registry knows gets no share.
+        // Treat unrecognized states from a newer registry as dark.
         wire::GroupState::Dark | wire::GroupState::Unspecified => GroupState::Dark,
     }
 }
@@ -168,7 +166,7 @@ pub(super) fn instance_from_wire(instance: wire::Instance) -> Instance {
         wire::InstanceStatus::Ready => InstanceStatus::Ready,
         wire::InstanceStatus::Suspect => InstanceStatus::Suspect,
         wire::InstanceStatus::Draining => InstanceStatus::Draining,
-        // An instance whose status only a newer registry knows gets no calls.
+        // Send no traffic to an instance with an unrecognized status from a newer registry.
         wire::InstanceStatus::Starting | wire::InstanceStatus::Unspecified => {
             InstanceStatus::Starting
         }
@@ -192,7 +190,7 @@ pub(super) fn instance_to_wire(instance: &Instance, group: &str) -> wire::Instan
     let status = match instance.status {
         InstanceStatus::Starting => wire::InstanceStatus::Starting,
         InstanceStatus::Ready => wire::InstanceStatus::Ready,
-        // Only this process marks instances as retained, after it received the view.
+        // `Retained` is assigned locally, so it never appears in a received view.
         InstanceStatus::Suspect | InstanceStatus::Retained => wire::InstanceStatus::Suspect,
         InstanceStatus::Draining => wire::InstanceStatus::Draining,
     };
@@ -214,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn status_of_a_newer_registry_gets_no_calls() {
+    fn instance_with_unknown_status_receives_no_traffic() {
         let instance = instance_from_wire(wire::Instance {
             status: 77,
             ..wire::Instance::default()

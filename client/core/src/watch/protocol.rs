@@ -1,8 +1,8 @@
-//! The client's side of a watch stream.
+//! The client-side state machine for a watch stream.
 //!
-//! The owner of the stream sends what [`WatchProtocol::next_request`] returns, passes in each
-//! response, and calls [`WatchProtocol::on_timeout`] at [`WatchProtocol::next_timeout`]. Times
-//! count from the opening of the stream.
+//! To drive it, send the messages from [`WatchProtocol::next_request`], pass each response to
+//! [`WatchProtocol::on_response`], and call [`WatchProtocol::on_timeout`] when
+//! [`WatchProtocol::next_timeout`] is due. Times are durations since the stream was opened.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,50 +23,47 @@ use crate::watch::subscriptions::{
 mod load_reports;
 mod updates;
 
-/// The time for a replica to accept the stream and to send its welcome.
+/// Timeout for a replica to accept the stream and send its `Welcome` message.
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The maximum number of unsent messages. It is enough for a subscription and an ack for each
-/// service.
+/// Maximum queued messages, sized to fit a subscription and an ack for every service.
 const OUTBOX_MAX: usize = 4 * SUBSCRIPTIONS_MAX;
 
-/// The maximum age of a stream. Then the caller moves to another replica.
+/// Maximum stream lifetime, after which the caller reconnects to another replica.
 const STREAM_AGE_MAX: Duration = Duration::from_secs(20 * 60);
 
-/// How long to use a replica without a leader before the other replicas are tried again.
+/// Minimum time to stay on a leaderless replica before trying the others again.
 const STALE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum time for which views of an earlier registry stay in use. The new registry sets it.
+/// Cap on a new cluster's warmup period, during which the previous cluster's views stay in use.
 const KEEP_VIEWS_MAX: Duration = Duration::from_secs(10);
 
-/// Which replicas may serve the stream, in addition to replicas of the known registry that have a
-/// leader.
+/// Relaxes the usual requirement that a replica has a leader and belongs to the known cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct AcceptedReplicas {
-    /// Whether to accept replicas without a leader, because no known replica has a leader.
+    /// Accept a leaderless replica. Set when no replica with a leader could be found.
     pub stale: bool,
-    /// Whether to accept replicas of another registry, because the known registry is gone.
+    /// Accept a replica from a different cluster. Set when the known cluster is gone.
     pub other_cluster: bool,
 }
 
-/// Why a stream must end.
+/// Why a stream must be closed.
 #[derive(Debug)]
 pub enum DisconnectReason {
-    /// No service is watched any more.
+    /// There are no services left to watch.
     Idle,
-    /// The replica is stopping. Its clients must reconnect at random times within this period.
+    /// The replica is shutting down. Clients should reconnect at a random time within this period.
     GoingAway(Option<Duration>),
-    /// The stream is old. Callers change their replica from time to time: a removed replica would
-    /// not tell them that it is revoked.
+    /// The stream reached its maximum age. Callers rotate between replicas because a removed
+    /// replica can't be trusted to announce its own revocation.
     MaxAge,
-    /// The replica has no leader. Another replica may have a leader.
+    /// The replica has no leader, but another replica might.
     Stale,
-    /// The replica had a leader during this stream, and has none now. Earlier searches for a leader
-    /// are outdated.
+    /// The replica lost its leader during this stream, so the search for a leader starts over.
     LostLeader,
-    /// The replica does not belong to the known registry.
+    /// The replica belongs to a different cluster.
     ClusterMismatch,
-    /// Another error.
+    /// The stream failed for any other reason.
     Broken(String),
 }
 
@@ -84,19 +81,19 @@ pub enum Event {
 pub struct WatchProtocol {
     subscribed: BTreeMap<Arc<str>, SubscriptionState>,
     outbox: VecDeque<Request>,
-    /// Whether subscriptions or acks are missing from the outbox because it was full.
+    /// Whether subscriptions or acks were deferred because the outbox was full.
     is_backlogged: bool,
     accepted: AcceptedReplicas,
-    /// When to try other replicas, because this replica has no leader.
+    /// When to give up on this leaderless replica and try the others.
     stale_deadline: Option<Duration>,
     /// Whether the replica had a leader at some time during this stream.
     had_leader: bool,
     is_established: bool,
-    /// The id of the replica's cluster; 0 before the welcome.
+    /// The replica's cluster ID, or 0 before the `Welcome` message.
     cluster: u64,
-    /// The cluster from whose backup the replica's cluster was restored; 0: none.
+    /// If the cluster was restored from a backup, the original cluster's ID. Zero if it wasn't.
     restored_from: u64,
-    /// Whether the replica had all confirmed changes when the stream began.
+    /// Whether the replica had applied every committed change when the stream opened.
     is_current: bool,
     /// When to move to another replica.
     max_age_deadline: Option<Duration>,
@@ -104,30 +101,31 @@ pub struct WatchProtocol {
     acks_at: Option<Duration>,
     /// The time of the last response or timeout.
     now: Duration,
-    /// Until when views of an earlier registry stay in use. A new registry may not know all
-    /// instances yet.
+    /// The previous cluster's views stay in use until this time, while instances register with the
+    /// new cluster.
     keep_views_until: Option<Duration>,
-    /// Whether the first load report of this stream was taken. That report contains all groups.
+    /// Whether this stream has produced its first load report, which includes idle groups.
     has_reported: bool,
 }
 
-/// The subscription of one service on this stream.
+/// Per-service state on this stream.
 #[derive(Debug, Default)]
 struct SubscriptionState {
-    /// The first balancer of the watch. It tells this watch from a later watch of the same service.
+    /// Distinguishes this watch from a later watch of the same service.
     first_subscriber: SubscriberId,
-    /// The revision of the last ack.
+    /// The last revision acked.
     acked: u64,
     /// The earliest time for the next ack. The registry can ask for a delay with each delta.
     ack_at: Duration,
-    /// Whether the whole view was requested because a delta did not apply.
+    /// Whether a full view has been requested. Deltas are ignored until it arrives.
     awaiting_view: bool,
-    /// Whether the replica has sent the state of the service.
+    /// Whether this stream has delivered the service's state yet.
     has_state: bool,
 }
 
 impl WatchProtocol {
-    /// Starts with a hello and a subscription for each watched service.
+    /// Creates the state for a new stream, queuing a `Hello` and a subscription for each watched
+    /// service.
     pub fn new(
         caller: &CallerInfo,
         subscriptions: &Subscriptions,
@@ -155,17 +153,17 @@ impl WatchProtocol {
         protocol
     }
 
-    /// Whether the replica has accepted the stream.
+    /// Returns `true` once the replica has accepted the stream.
     pub fn is_established(&self) -> bool {
         self.is_established
     }
 
-    /// Whether a message is waiting to be sent.
+    /// Returns `true` if there are messages waiting to be sent.
     pub fn has_requests(&self) -> bool {
         !self.outbox.is_empty()
     }
 
-    /// The next message to send.
+    /// Returns the next message to send, if any.
     pub fn next_request(&mut self, subscriptions: &Subscriptions) -> Option<wire::WatchRequest> {
         let request = self.outbox.pop_front()?;
         if self.is_backlogged && self.outbox.is_empty() {
@@ -176,7 +174,7 @@ impl WatchProtocol {
         })
     }
 
-    /// When to call [`WatchProtocol::on_timeout`].
+    /// Returns when [`WatchProtocol::on_timeout`] is next due.
     pub fn next_timeout(&self) -> Option<Duration> {
         let welcome = (!self.is_established).then_some(OPEN_TIMEOUT);
         let others = [
@@ -188,10 +186,11 @@ impl WatchProtocol {
         others.into_iter().chain([welcome]).flatten().min()
     }
 
-    /// Handles the timeouts that are due.
+    /// Handles any expired timers.
     ///
     /// # Errors
-    /// The reason why the stream must end.
+    ///
+    /// Returns a [`DisconnectReason`] if the stream must be closed.
     pub fn on_timeout(
         &mut self,
         subscriptions: &Subscriptions,
@@ -214,7 +213,7 @@ impl WatchProtocol {
             return Err(DisconnectReason::MaxAge);
         }
         if !self.is_established && OPEN_TIMEOUT <= now {
-            let reason = format!("no welcome within {OPEN_TIMEOUT:.1?}");
+            let reason = format!("the replica did not accept the stream within {OPEN_TIMEOUT:.1?}");
             return Err(DisconnectReason::Broken(reason));
         }
 
@@ -224,7 +223,8 @@ impl WatchProtocol {
     /// Handles a message from the replica.
     ///
     /// # Errors
-    /// The reason why the stream must end.
+    ///
+    /// Returns a [`DisconnectReason`] if the stream must be closed.
     pub fn on_response(
         &mut self,
         subscriptions: &mut Subscriptions,
@@ -260,10 +260,12 @@ impl WatchProtocol {
         }
     }
 
-    /// Call it when a service was added or removed, or a balancer uses a new view.
+    /// Queues the messages needed after a service is added or removed, or a balancer applies a
+    /// view.
     ///
     /// # Errors
-    /// [`DisconnectReason::Idle`]: no service is watched any more.
+    ///
+    /// Returns [`DisconnectReason::Idle`] if there are no services left to watch.
     pub fn on_subscriptions_changed(
         &mut self,
         subscriptions: &Subscriptions,
@@ -301,18 +303,18 @@ impl WatchProtocol {
         Ok(())
     }
 
-    /// Queues the subscriptions and acks that are missing on this stream.
+    /// Queues any subscription changes and acks that this stream hasn't sent yet.
     fn reconcile(&mut self, subscriptions: &Subscriptions) {
         self.acks_at = None;
-        // A full outbox takes no more requests. `next_request` calls this function again when the
-        // outbox is empty, so no subscription or ack is lost.
+        // Defer the work if the outbox is full. Nothing is lost, because `next_request` reconciles
+        // again once the outbox drains.
         self.is_backlogged = self.outbox.len() >= OUTBOX_MAX;
         if self.is_backlogged {
             return;
         }
 
-        // A watch that has ended and begun again has another first balancer. It is unsubscribed
-        // here and subscribed again below, because the new watch does not have the old one's view.
+        // A different `first_subscriber` means that the watch was dropped and recreated. The new
+        // watch has no view, so unsubscribe here and resubscribe below.
         let outbox = &mut self.outbox;
         self.subscribed.retain(|service, state| {
             let watched = subscriptions.get(service);
@@ -341,10 +343,11 @@ impl WatchProtocol {
         }
     }
 
-    /// Acknowledges the revision that all balancers of a service use, if it is newer than the last
-    /// ack. If the registry has asked for a delay, this only schedules the ack.
+    /// Acks the oldest revision in use by the service's balancers, unless it was already acked.
+    ///
+    /// If the registry asked for a delay, the ack is scheduled for later instead.
     fn acknowledge(&mut self, watched: &WatchedService) {
-        // Revisions belong to a cluster, and before the welcome the cluster is not known.
+        // Revisions are specific to a cluster, which isn't known until the `Welcome` message.
         if !self.is_established {
             return;
         }
@@ -362,8 +365,8 @@ impl WatchProtocol {
             return;
         }
 
-        // A teardown relies on both the ack and the number of calls in flight. If the ack arrived
-        // first, the registry could take a group for unused while it still has calls.
+        // Send in-flight counts before the ack. Teardown checks both, and if the ack arrived first,
+        // a group that's still handling requests could look idle.
         state.acked = applied;
         self.outbox.extend(requests_in_flight(watched));
         self.outbox.push_back(Request::Ack(wire::Ack {
@@ -372,8 +375,8 @@ impl WatchProtocol {
         }));
     }
 
-    /// Accepts the replica's registry, unless this process must first search for the known
-    /// registry.
+    /// Establishes the stream, unless the replica belongs to a different cluster that isn't yet
+    /// acceptable.
     fn on_welcome(
         &mut self,
         subscriptions: &mut Subscriptions,
@@ -382,9 +385,8 @@ impl WatchProtocol {
         let known = subscriptions.cluster();
         let cluster = welcome.cluster_id;
 
-        // A registry that was restored from a backup of the known one counts as another registry
-        // too, because a replica that was removed could have restored it. An id of 0 means that the
-        // cluster is not known, so it matches any cluster.
+        // Even a cluster restored from the known cluster's backup counts as different, because a
+        // removed replica could have restored it. ID 0 means unknown and matches any cluster.
         let is_known = cluster == 0 || known == 0 || known == cluster;
         if !is_known && !self.accepted.other_cluster {
             return Err(DisconnectReason::ClusterMismatch);
@@ -393,7 +395,7 @@ impl WatchProtocol {
             tracing::warn!(
                 known = format!("{known:016x}"),
                 now = format!("{cluster:016x}"),
-                "the known cluster is gone, using the cluster that answers instead"
+                "previous registry cluster not found; switching to a cluster with a different ID"
             );
         }
 
@@ -430,11 +432,11 @@ fn hello(caller: &CallerInfo) -> wire::Hello {
     }
 }
 
-/// Builds the subscription to a service. `cluster` is the cluster that is expected to answer.
+/// Builds a `Subscribe` message for a replica that is expected to belong to `cluster`.
 fn subscribe(watched: &WatchedService, cluster: u64) -> wire::Subscribe {
     let (known_revision, known_checksum, known_digest) = match &watched.state {
-        // A replica sends nothing while its view is older than the known revision. So only
-        // revisions of the same cluster may be sent.
+        // A replica sends nothing until it catches up to `known_revision`, so never send it a
+        // revision from another cluster.
         ViewState::Present {
             view,
             checksum,
@@ -457,7 +459,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn service_that_is_watched_again_at_once_is_subscribed_again() {
+    fn recreated_watch_resubscribes() {
         let mut subscriptions = Subscriptions::default();
         let subscriber = subscriptions.subscribe("catalog").unwrap();
         let caller = CallerInfo {
@@ -477,7 +479,7 @@ mod tests {
         let mut protocol = WatchProtocol::new(&caller, &subscriptions, accepted);
         while protocol.next_request(&subscriptions).is_some() {}
 
-        // The new watch knows no view, so the replica must send it.
+        // The recreated watch has no view, so the replica must resend it.
         subscriptions.unsubscribe("catalog", subscriber);
         subscriptions.subscribe("catalog").unwrap();
         protocol.on_subscriptions_changed(&subscriptions).unwrap();

@@ -1,7 +1,7 @@
-//! A view as the registry sent it, to which deltas apply.
+//! Decodes views and applies deltas to them.
 //!
-//! A digest of the whole view shows whether a delta leads to the view that the registry has
-//! (`ViewDelta` in `view.proto`).
+//! Each delta includes a digest of the resulting view, which verifies that the client and the
+//! registry agree. See `ViewDelta` in `view.proto`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::error::Error;
 use crate::view::{Instance, View};
 use crate::watch::convert::{instance_from_wire, instance_to_wire, view_from_wire};
 
-/// A view, with the data that is needed to apply the next delta.
+/// A view, plus the state needed to apply the next delta.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ReceivedView {
     view: Arc<View>,
@@ -25,11 +25,12 @@ pub struct ReceivedView {
 type Instances = BTreeMap<Arc<str>, (Arc<str>, Instance)>;
 
 impl ReceivedView {
-    /// Decodes a whole view.
+    /// Decodes a full view.
     ///
     /// # Errors
-    /// [`Error::Malformed`]: the checksum is wrong, or the bytes are not a view of that service and
-    /// revision.
+    ///
+    /// Returns [`Error::Malformed`] if the checksum doesn't match, or the payload isn't a view of
+    /// the stated service and revision.
     pub fn decode(update: &wire::ViewUpdate) -> Result<Self, Error> {
         let mut head = trimtab_proto::view::decode(update)
             .map_err(|error| Error::Malformed(error.to_string()))?;
@@ -48,19 +49,19 @@ impl ReceivedView {
         })
     }
 
-    /// Returns the view after a delta.
+    /// Returns the view that results from applying `delta`.
     ///
     /// # Errors
-    /// [`Error::Malformed`]: the delta was made for another view, or is damaged.
+    ///
+    /// Returns [`Error::Malformed`] if the delta is corrupt or is based on a different view.
     pub fn apply(&self, delta: &wire::ViewDelta) -> Result<Self, Error> {
         let malformed =
-            |reason: String| Error::Malformed(format!("delta of {}: {reason}", delta.service));
+            |reason: String| Error::Malformed(format!("delta for {}: {reason}", delta.service));
 
         let revision = self.revision();
         if delta.from_revision != revision || delta.revision <= revision {
             return Err(malformed(format!(
-                "it applies to revision {} (result: {}), and the known view has revision \
-                 {revision}",
+                "cannot apply a change from revision {} to {} to a view at revision {revision}",
                 delta.from_revision, delta.revision
             )));
         }
@@ -76,7 +77,7 @@ impl ReceivedView {
             .wrapping_add(digest_change);
         if digest != delta.digest {
             return Err(malformed(format!(
-                "its result differs from revision {} of the registry",
+                "digest mismatch at revision {}",
                 delta.revision
             )));
         }
@@ -88,7 +89,7 @@ impl ReceivedView {
         })
     }
 
-    /// Encodes the whole view, for the cache on disk.
+    /// Encodes the full view for the disk cache.
     pub fn encode(&self) -> wire::ViewUpdate {
         let mut full_view = wire::View::clone(&self.head);
         for group in &self.view.groups {
@@ -103,17 +104,17 @@ impl ReceivedView {
         trimtab_proto::view::encode(full_view)
     }
 
-    /// The view.
+    /// Returns the decoded view.
     pub fn view(&self) -> &Arc<View> {
         &self.view
     }
 
-    /// The revision of the view.
+    /// Returns the view's revision.
     pub fn revision(&self) -> u64 {
         self.view.revision
     }
 
-    /// The digest of the view, as in the protocol.
+    /// Returns the view's digest, as defined by the protocol.
     pub fn digest(&self) -> u64 {
         self.digest
     }
@@ -161,7 +162,7 @@ fn apply_head_delta(head: &mut wire::View, delta: &wire::ViewDelta) {
     head.groups = groups.into_values().collect();
 }
 
-/// Returns the instances after a delta, by id and with their groups. Also returns the change of the
+/// Applies a delta's instance changes, returning the new instances and the amount to add to the
 /// digest.
 fn apply_instance_delta(view: &View, delta: &wire::ViewDelta) -> Result<(Instances, u64), Error> {
     let all = view.groups.iter().flat_map(|group| {
@@ -190,7 +191,7 @@ fn apply_instance_delta(view: &View, delta: &wire::ViewDelta) -> Result<(Instanc
     for change in &delta.statuses {
         let Some(instance) = remove(&mut instances, &change.id) else {
             return Err(Error::Malformed(format!(
-                "delta changes the status of {:?}, which is not in the view",
+                "delta: status change for unknown instance {:?}",
                 change.id
             )));
         };
@@ -278,8 +279,10 @@ mod tests {
         ReceivedView::decode(&update(view)).unwrap()
     }
 
-    /// A delta to revision 12 and the view after it. Half of the calls go to v2. One instance is
-    /// added, one is removed, and one is suspect.
+    /// Returns a delta to revision 12 and the resulting view.
+    ///
+    /// The delta shifts half the traffic to v2, adds one instance, removes one and marks one
+    /// suspect.
     fn step() -> (wire::ViewDelta, wire::View) {
         let mut after = sample();
         after.revision = 12;
@@ -310,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_view_is_refused() {
+    fn corrupt_view_is_rejected() {
         let mut corrupted = update(&sample());
         corrupted.checksum ^= 1;
         assert!(ReceivedView::decode(&corrupted).is_err());
@@ -334,7 +337,8 @@ mod tests {
         [&message.encode_to_vec()[..], b"\xc0\x3e\x01"].concat()
     }
 
-    /// Like [`with_new_field`], and appends equally extended instances as field `number`.
+    /// Like [`with_new_field`], but also appends `instances` as field `number`, each with the extra
+    /// field.
     fn with_new_instances(
         message: &impl Message,
         number: u32,
@@ -368,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn delta_for_another_view_is_refused() {
+    fn delta_for_another_view_is_rejected() {
         let (delta, after) = step();
         assert!(received(&after).apply(&delta).is_err());
         let mut other = sample();
@@ -382,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_delta_is_refused_unless_it_has_the_same_effect() {
+    fn corrupt_delta_is_rejected_unless_it_has_the_same_effect() {
         let view = received(&sample());
         let (delta, after) = step();
         let encoded = delta.encode_to_vec();

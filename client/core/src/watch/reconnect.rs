@@ -1,4 +1,4 @@
-//! Decides which replica to connect to next, and when.
+//! Decides when to reconnect a watch stream, and which replicas are acceptable.
 
 use std::time::{Duration, Instant};
 
@@ -9,30 +9,30 @@ use crate::watch::cluster_mismatch::{CALLER_SEARCH_TIMEOUT, MismatchTracker};
 use crate::watch::protocol::{AcceptedReplicas, DisconnectReason};
 use crate::watch::search::search_min;
 
-/// The first delay spreads the reconnects of the clients of a lost replica. The maximum delay
-/// limits how late they notice that the registry is back.
+/// The initial backoff spreads out reconnects after a replica fails. The maximum bounds how long
+/// clients take to notice that the registry is back.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// The maximum period over which a stopping replica may spread its clients. They receive no updates
-/// in that period.
+/// Cap on the reconnect window that a replica can request when shutting down, since clients get no
+/// updates while they wait.
 const GOING_AWAY_MAX: Duration = Duration::from_secs(5);
 
-/// Selects the replica of the next watch stream, and the wait before it.
+/// Reconnection state that persists across watch streams.
 #[derive(Debug)]
 pub struct Reconnect {
     replicas: usize,
     backoff: Backoff,
-    /// The number of consecutive replicas without a leader. If no replica has a leader, the quorum
-    /// is lost, and their views are used.
+    /// Consecutive leaderless replicas seen. If all are leaderless, quorum is lost and their
+    /// possibly stale views are accepted.
     stale: usize,
-    /// When the first of these replicas was left.
+    /// When the current search for a leader started.
     stale_since: Option<Instant>,
     other: MismatchTracker,
 }
 
 impl Reconnect {
-    /// Creates the state for `replicas` configured endpoints.
+    /// Creates the state for the given number of configured endpoints.
     pub fn new(replicas: usize) -> Self {
         Self {
             replicas,
@@ -43,7 +43,7 @@ impl Reconnect {
         }
     }
 
-    /// Which replicas the next stream may use.
+    /// Returns which replicas the next stream may use.
     pub fn accepted(&self, now: Instant) -> AcceptedReplicas {
         let searched = now.saturating_duration_since(self.stale_since.unwrap_or(now));
         AcceptedReplicas {
@@ -52,9 +52,11 @@ impl Reconnect {
         }
     }
 
-    /// Call it when the stream to the replica at `position` ended, with the time `now`. Returns the
-    /// wait before the next replica is tried. `None`: no service is watched, so use the same
-    /// replica later.
+    /// Records a disconnect from the replica at `position` and returns the delay before trying the
+    /// next one.
+    ///
+    /// Returns `None` if the stream closed because it was idle, in which case the same replica
+    /// should be reused later.
     pub fn on_disconnect(
         &mut self,
         (position, now): (usize, Instant),
@@ -65,8 +67,8 @@ impl Reconnect {
         self.stale = match reason {
             DisconnectReason::Stale => self.stale + 1,
             DisconnectReason::LostLeader => 1,
-            // A replica that cannot be used has no newer view to offer either. So it counts like a
-            // replica without a leader, but only if a search for a leader has begun.
+            // An unusable replica can't offer a newer view either, so count it as leaderless if a
+            // search for a leader is already underway.
             DisconnectReason::Broken(_) | DisconnectReason::ClusterMismatch if !was_established => {
                 self.stale + usize::from(self.stale > 0)
             }
@@ -139,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_of_a_stopping_replica_leave_within_its_period() {
+    fn reconnects_are_spread_over_the_going_away_window() {
         let mut rng = SmallRng::seed_from_u64(2);
         let mut reconnect = Reconnect::new(3);
         let mut waits = |within| {
@@ -156,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_of_a_lost_replica_do_not_return_together() {
+    fn reconnects_are_jittered_after_a_replica_fails() {
         let mut rng = SmallRng::seed_from_u64(3);
         let broken = DisconnectReason::Broken("reset".to_owned());
         let mut waits: Vec<u128> = (0..1_000)
@@ -165,8 +167,8 @@ mod tests {
             .collect();
         waits.sort_unstable();
         assert!(waits[0] >= 50 && waits[999] <= 100);
-        assert!(waits[900] - waits[100] > 30, "not spread");
-        // While no replica answers, the delay grows.
+        assert!(waits[900] - waits[100] > 30, "too little jitter");
+        // The backoff grows while no replica responds.
         let mut reconnect = Reconnect::new(3);
         let late: Vec<Duration> = (0..20)
             .filter_map(|_| reconnect.on_disconnect(at(), &broken, false, &mut rng))

@@ -1,18 +1,18 @@
-//! How long a client searches for a better replica before it accepts the one that answers.
+//! How long a client looks for a better replica before settling for one that responds.
 
 use std::time::Duration;
 
-/// A registry that survives the loss of a replica has at least this many.
+/// The smallest cluster that can tolerate losing a replica.
 const REPLICAS_MIN: usize = 3;
 
-/// Enough time for about ten connections. It is a time and not a number, so that slow replicas get
-/// fewer connections.
+/// Enough time for about ten connection attempts. Limiting time rather than attempts puts less load
+/// on slow replicas.
 const SEARCH_TIME_MIN: Duration = Duration::from_secs(1);
 
-/// The minimum time of a search among this number of endpoints.
+/// Returns the minimum search time for the given number of endpoints.
 ///
-/// With few endpoints, each may stand for several replicas, as a load balancer does. Then one
-/// connection to each endpoint does not reach all replicas.
+/// A short endpoint list may point at load balancers, in which case trying each endpoint once
+/// wouldn't reach every replica.
 pub(crate) fn search_min(endpoints: usize) -> Duration {
     if endpoints < REPLICAS_MIN {
         SEARCH_TIME_MIN

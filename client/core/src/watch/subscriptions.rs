@@ -1,4 +1,4 @@
-//! The services that a process watches, and their newest views.
+//! The services that a client watches, and their latest views.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,13 +8,13 @@ use crate::load_report::Loads;
 use crate::view::View;
 use crate::watch::received_view::ReceivedView;
 
-/// The maximum number of services that a process watches.
+/// The maximum number of services that one client can watch.
 pub const SUBSCRIPTIONS_MAX: usize = 1_024;
 
 /// The maximum length of a service name, in bytes.
 const NAME_BYTES_MAX: usize = 63;
 
-/// The known state of a service.
+/// What the client currently knows about a service.
 #[derive(Debug, Clone, Default)]
 pub enum ViewState {
     /// The registry has not sent the state yet.
@@ -22,16 +22,16 @@ pub enum ViewState {
     Unknown,
     /// The service is not registered.
     Absent {
-        /// The registry's revision at that time.
+        /// The revision at which the service was reported absent.
         revision: u64,
-        /// The cluster that reported it.
+        /// The ID of the reporting cluster.
         cluster: u64,
     },
-    /// The newest view.
+    /// A view is available.
     Present {
         /// The view, as received.
         view: ReceivedView,
-        /// The checksum of the encoded view; 0 after deltas.
+        /// The encoded view's checksum, or 0 once a delta has been applied.
         checksum: u64,
         /// Where the view came from.
         source: Source,
@@ -43,10 +43,10 @@ pub enum ViewState {
 pub enum Source {
     /// From a replica.
     Registry {
-        /// The cluster of the replica; 0 if the replica did not send it.
+        /// The replica's cluster ID, or 0 if it didn't send one.
         cluster: u64,
     },
-    /// From the cache of an earlier process.
+    /// From a disk cache written by an earlier process.
     Disk {
         /// The cluster that sent the view to that process.
         cluster: u64,
@@ -55,13 +55,13 @@ pub enum Source {
     Static,
 }
 
-/// The watched services of one process. They outlive the streams on which they are watched.
+/// A client's watched services, which persist across stream reconnects.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
     services: BTreeMap<Arc<str>, WatchedService>,
-    /// The calls to services whose watch has ended, until their last report.
+    /// Unreported load for services that are no longer watched.
     ended: BTreeMap<Arc<str>, Arc<Loads>>,
-    /// The cluster whose views this process uses; 0: not known yet.
+    /// The ID of the cluster in use, or 0 if not yet known.
     cluster: u64,
     last_subscriber: u64,
 }
@@ -70,11 +70,11 @@ pub struct Subscriptions {
 #[derive(Debug)]
 pub struct WatchedService {
     pub(super) name: Arc<str>,
-    /// The first balancer. It distinguishes this watch from a later watch of the same service.
+    /// Distinguishes this watch from a later watch of the same service.
     pub(super) first_subscriber: SubscriberId,
     pub(super) state: ViewState,
     loads: Arc<Loads>,
-    /// The balancers of the service, each with the newest view from the registry that it uses.
+    /// The service's balancers, and the latest registry view that each has applied.
     subscribers: BTreeMap<SubscriberId, AppliedView>,
 }
 
@@ -85,14 +85,14 @@ struct AppliedView {
     revision: u64,
 }
 
-/// Identifies a balancer of a service.
+/// Identifies one of a service's balancers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SubscriberId(u64);
 
 // === impl ViewState ===
 
 impl ViewState {
-    /// The revision; 0 if the state is not known.
+    /// Returns the revision, or 0 if the state is unknown.
     pub fn revision(&self) -> u64 {
         match self {
             Self::Unknown => 0,
@@ -101,7 +101,7 @@ impl ViewState {
         }
     }
 
-    /// Where the state came from.
+    /// Returns where the state came from.
     pub fn source(&self) -> Source {
         match self {
             Self::Unknown => Source::Registry { cluster: 0 },
@@ -110,7 +110,9 @@ impl ViewState {
         }
     }
 
-    /// The view to use; empty if the service is not registered. `None` if the state is not known.
+    /// Returns the view to route with, or `None` if the state is unknown.
+    ///
+    /// An unregistered service has an empty view.
     pub fn view(&self) -> Option<Arc<View>> {
         match self {
             Self::Unknown => None,
@@ -126,7 +128,7 @@ impl ViewState {
 // === impl Source ===
 
 impl Source {
-    /// The cluster that sent the view; 0 if it is not known.
+    /// Returns the ID of the cluster that sent the view, or 0 if unknown.
     pub fn cluster(self) -> u64 {
         match self {
             Self::Registry { cluster } | Self::Disk { cluster } => cluster,
@@ -135,11 +137,13 @@ impl Source {
     }
 }
 
-/// Checks the registry's rule for service names. For an invalid name, the registry would end the
-/// stream of all services.
+/// Validates a service name using the registry's rules.
+///
+/// Subscribing to an invalid name would make the registry close the stream that all services share.
 ///
 /// # Errors
-/// [`Error::Invalid`], with the name and the rule.
+///
+/// Returns [`Error::Invalid`] with a message that explains the naming rules.
 pub fn check_name(service: &str) -> Result<(), Error> {
     let is_allowed = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
     let is_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
@@ -153,7 +157,8 @@ pub fn check_name(service: &str) -> Result<(), Error> {
         Ok(())
     } else {
         Err(Error::Invalid(format!(
-            "service {service:?} must be 1 to {NAME_BYTES_MAX} of [a-z0-9._-], starting and ending with a letter or digit"
+            "invalid service name {service:?}: must be 1 to {NAME_BYTES_MAX} characters from \
+             [a-z0-9._-], starting and ending with a letter or digit"
         )))
     }
 }
@@ -161,18 +166,19 @@ pub fn check_name(service: &str) -> Result<(), Error> {
 // === impl Subscriptions ===
 
 impl Subscriptions {
-    /// Adds a balancer of a service.
+    /// Subscribes a balancer to `service`, starting a watch if there isn't one.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the name is not valid, or this process watches the maximum number of
-    /// services.
+    ///
+    /// Returns [`Error::Invalid`] if the name is invalid or the watch would exceed
+    /// [`SUBSCRIPTIONS_MAX`].
     pub fn subscribe(&mut self, service: &str) -> Result<SubscriberId, Error> {
         check_name(service)?;
         let is_watched = self.services.contains_key(service);
         if !is_watched && self.services.len() >= SUBSCRIPTIONS_MAX {
             return Err(Error::Invalid(format!(
-                "cannot watch {service:?}: this client watches {SUBSCRIPTIONS_MAX} services, \
-                 the maximum; drop some or use a second client"
+                "cannot watch {service:?}: this client has reached the limit of \
+                 {SUBSCRIPTIONS_MAX} services; drop unused services or create another client"
             )));
         }
 
@@ -180,7 +186,7 @@ impl Subscriptions {
         let subscriber = SubscriberId(self.last_subscriber);
         let name: Arc<str> = service.into();
         let watched = self.services.entry(Arc::clone(&name)).or_insert_with(|| {
-            // An earlier watch may have calls that are not reported yet. Its counts continue.
+            // Carry over any unreported load from an earlier watch of this service.
             let loads = self
                 .ended
                 .remove(service)
@@ -193,8 +199,7 @@ impl Subscriptions {
         Ok(subscriber)
     }
 
-    /// Removes a balancer. The watch of the service ends with its last balancer. Returns whether
-    /// the watch ended.
+    /// Unsubscribes a balancer. Returns `true` if it was the service's last, which ends the watch.
     pub fn unsubscribe(&mut self, service: &str, subscriber: SubscriberId) -> bool {
         let Some(watched) = self.services.get_mut(service) else {
             return false;
@@ -207,8 +212,9 @@ impl Subscriptions {
         is_last
     }
 
-    /// Takes the loads that no watch stream will report: those of the watches that have ended. With
-    /// `is_closing`, it also returns those of the other watches.
+    /// Takes the unreported load for services that are no longer watched.
+    ///
+    /// If `is_closing` is set, this also includes the services still being watched.
     pub fn take_loads(&mut self, is_closing: bool) -> Vec<Arc<Loads>> {
         let mut loads: Vec<_> = std::mem::take(&mut self.ended).into_values().collect();
         if is_closing {
@@ -217,7 +223,7 @@ impl Subscriptions {
         loads
     }
 
-    /// Call it when a balancer uses this view for all further calls.
+    /// Records that a balancer now routes all new requests using `revision`.
     pub fn view_applied(
         &mut self,
         service: &str,
@@ -233,8 +239,7 @@ impl Subscriptions {
         }
     }
 
-    /// Uses a cached view if the state of the service is not known. Returns whether the view is
-    /// used.
+    /// Installs a cached view and returns `true`, unless the service's state is already known.
     pub fn use_cached_view(&mut self, service: &str, cached: ViewState) -> bool {
         match self.services.get_mut(service) {
             Some(watched) if matches!(watched.state, ViewState::Unknown) => {
@@ -245,7 +250,7 @@ impl Subscriptions {
         }
     }
 
-    /// Whether no service is watched.
+    /// Returns `true` if no services are being watched.
     pub fn is_empty(&self) -> bool {
         self.services.is_empty()
     }
@@ -263,8 +268,9 @@ impl Subscriptions {
         self.services.values()
     }
 
-    /// The cluster whose views this process uses, or 0 if it is not known. Before the first
-    /// welcome, it is the cluster of a cached view.
+    /// Returns the ID of the cluster in use, or 0 if unknown.
+    ///
+    /// Until the first `Welcome` message, the ID is taken from a cached view.
     pub(super) fn cluster(&self) -> u64 {
         let sources = self
             .services()
@@ -291,17 +297,17 @@ impl WatchedService {
         }
     }
 
-    /// The known state of the service.
+    /// Returns what is currently known about the service.
     pub fn state(&self) -> &ViewState {
         &self.state
     }
 
-    /// Calls to the service, for load reports.
+    /// Returns the service's request statistics for load reports.
     pub fn loads(&self) -> &Arc<Loads> {
         &self.loads
     }
 
-    /// The oldest revision that a balancer uses; 0 if a balancer uses a view of another cluster.
+    /// Returns the oldest revision in use by any balancer, or 0 if one has no view from `cluster`.
     pub(super) fn applied_revision(&self, cluster: u64) -> u64 {
         let applied = self.subscribers.values().map(|view| {
             if view.cluster == cluster {

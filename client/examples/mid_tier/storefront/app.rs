@@ -1,4 +1,4 @@
-//! The routes of the storefront, and its calls to other services.
+//! The storefront's HTTP handlers and its requests to other services.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use trimtab_client::{Balancer, Client, Deadline, Error};
 use trimtab_proto::demo::v1::inventory_client::InventoryClient;
 use trimtab_proto::demo::v1::{GetUnitsRequest, WatchUnitsRequest};
 
-/// The time for all calls of one request.
+/// Time budget shared by all of a handler's outgoing requests.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
@@ -82,7 +82,8 @@ async fn cents(
     Ok(response.error_for_status()?.json().await?)
 }
 
-/// Passes a stream on, with one line for each message. It has no deadline, which would end it.
+/// Relays a gRPC stream as one line per message. No deadline is set, since it would cut off the
+/// stream.
 #[tracing::instrument(skip(dependencies))]
 async fn watch_units(
     State(mut dependencies): State<Dependencies>,
@@ -115,7 +116,7 @@ fn traced<T>(message: T) -> tonic::Request<T> {
 
 fn failed(error: impl Into<Status>) -> StatusCode {
     let status = error.into();
-    tracing::warn!(error = status.message(), "a dependency has failed");
+    tracing::warn!(error = status.message(), "request to a dependency failed");
     match status.code() {
         Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
         _ => StatusCode::BAD_GATEWAY,

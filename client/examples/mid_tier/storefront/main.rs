@@ -1,5 +1,4 @@
-//! A mid-tier service. It serves HTTP with axum, and calls `inventory` by gRPC and `prices` by
-//! HTTP.
+//! A mid-tier axum service that calls `inventory` over gRPC and `prices` over HTTP.
 //!
 //! `TRIMTAB_GROUP=v1 cargo run --example storefront [ADDRESS]`
 

@@ -12,7 +12,7 @@ mod app;
 
 #[tokio::test]
 async fn dependencies_that_hang_give_504_at_the_deadline() -> Result<(), BoxError> {
-    // This server never answers, neither by gRPC nor by HTTP.
+    // This server accepts gRPC and HTTP requests but never responds.
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
     let hanging = axum::Router::new().fallback(std::future::pending::<()>);

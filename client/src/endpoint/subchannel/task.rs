@@ -24,15 +24,15 @@ use crate::endpoint::error::{CloseReason, ConnectError};
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
 
-/// A connection has worked if it carried a request or stayed open this long.
+/// A connection counts as healthy if it carried a request or stayed open this long.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// After this many connections without a response, the server may be refusing every request, so
-/// carrying one no longer counts.
+/// merely carrying a request no longer makes a connection healthy.
 const CONNECTS_WITHOUT_RESPONSE_MAX: u32 = 3;
 
-/// How long an endpoint whose connection attempts time out is still worth waiting for. Unlike a
-/// refusal, a timeout may only mean that it's paused or overloaded. gRPC waits just as long.
+/// How long requests keep waiting for an endpoint whose connection attempts time out. Unlike a
+/// refusal, a timeout may just mean that the instance is paused or overloaded. Matches gRPC.
 const SLOW_CONNECT_GRACE: Duration = Duration::from_secs(20);
 
 /// If a server with requests in flight sends nothing for this long, a new connection probes whether
@@ -153,7 +153,7 @@ impl Subchannel {
             }
 
             if let Err(error) = self.connector.with_limits(self.attempt()).await {
-                tracing::debug!(address = %self.address, %error, "no additional connection");
+                tracing::debug!(address = %self.address, %error, "failed to open an additional connection");
                 let delay = backoff.next(&mut rand::rng());
                 let _ = timeout(delay, self.http2.wait_until_disconnected()).await;
             }

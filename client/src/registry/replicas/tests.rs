@@ -1,4 +1,4 @@
-//! Tests which replica gets a request, and which requests may be sent twice.
+//! Tests for replica failover and retry safety.
 
 use std::time::SystemTime;
 
@@ -17,7 +17,7 @@ async fn endpoints_are_read_with_and_without_scheme() {
 }
 
 #[tokio::test]
-async fn a_bad_endpoint_is_named() {
+async fn error_includes_the_invalid_endpoint() {
     for bad in ["", "127.0.0.1", "https://127.0.0.1:1", "a b:1"] {
         let error = Replicas::parse(bad).unwrap_err();
         assert!(matches!(error, Error::Invalid(_)), "{bad}: {error}");
@@ -36,7 +36,7 @@ async fn requests_that_fail_at_the_same_replica_fail_over_once() {
 }
 
 #[tokio::test]
-async fn refusal_of_a_replica_is_final() {
+async fn rejected_request_is_not_retried() {
     let replicas = Replicas::parse("127.0.0.1:1,127.0.0.1:2").unwrap();
     let error = replicas
         .call::<(), _, _>("Shift", Retry::Idempotent, DEFAULT_TIMEOUT, |_| async {
@@ -49,7 +49,7 @@ async fn refusal_of_a_replica_is_final() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replicas_are_tried_until_the_deadline_and_named() {
+async fn retries_until_the_deadline_and_reports_each_replica() {
     let replicas = Replicas::parse("127.0.0.1:1,127.0.0.1:2").unwrap();
     let error = replicas
         .call::<(), _, _>("Resolve", Retry::ReadOnly, DEFAULT_TIMEOUT, |_| async {
@@ -66,7 +66,7 @@ async fn replicas_are_tried_until_the_deadline_and_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_response_of_a_request_that_must_not_be_repeated_is_an_unknown_outcome() {
+async fn lost_response_to_a_non_idempotent_request_is_an_unknown_outcome() {
     let replicas = Replicas::parse("127.0.0.1:1,127.0.0.1:2").unwrap();
     let mut attempts = 0;
     let error = replicas
@@ -100,7 +100,7 @@ async fn change_that_may_have_been_processed_is_an_unknown_outcome() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn overloaded_replica_is_tried_again_after_the_time_it_sets() {
+async fn retries_honor_server_pushback() {
     let replicas = Replicas::parse("127.0.0.1:1,127.0.0.1:2").unwrap();
     let busy = || {
         let mut status = Status::resource_exhausted("too many requests wait");
@@ -147,7 +147,7 @@ async fn overloaded_replica_is_tried_again_after_the_time_it_sets() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn revoked_identities_are_forgotten_when_no_replica_answers_for_long() {
+async fn revocations_are_cleared_after_a_long_outage() {
     let directory = tempfile::tempdir().unwrap();
     let (ca, from) = (Authority::new().unwrap(), SystemTime::now());
     let issued = ca.issue(&Role::Reader(None), &[], from, Duration::from_secs(3_600));
@@ -158,7 +158,7 @@ async fn revoked_identities_are_forgotten_when_no_replica_answers_for_long() {
     let one = "spiffe://trimtab/replica/1";
     let is_revoked = || credentials.is_revoked(&one.into());
 
-    // After an answer, the time begins again.
+    // Each response from a replica restarts the timer.
     for _ in 0..2 {
         let identities = vec![one.to_owned()];
         replicas.set_revoked(&wire::RevokedIdentities { identities });
@@ -173,7 +173,7 @@ async fn revoked_identities_are_forgotten_when_no_replica_answers_for_long() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_replica_does_not_prolong_the_first_attempt_at_the_next_one() {
+async fn unresponsive_replica_does_not_extend_the_next_replicas_timeout() {
     let replicas = Replicas::parse("127.0.0.1:1,127.0.0.1:2").unwrap();
     let usual = Duration::from_secs(1);
     let seconds_until_failover = async || {

@@ -14,19 +14,19 @@ use trimtab_tls::{CaFile, Credentials, Expected};
 use crate::error::Error;
 use crate::tls::shared::PeerVerification;
 
-/// How long to wait for the first data of an instance. Most HTTP/2 servers send data at once, or
-/// say why they refuse the connection. Envoy and HTTP/1.1 servers wait for the client.
+/// How long to wait for an instance's first bytes after the handshake. Most HTTP/2 servers
+/// immediately send data or a rejection, but Envoy and HTTP/1.1 servers wait for the client.
 const FIRST_DATA_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// What this process needs for TLS connections to the instances of a service.
+/// TLS configuration for connecting to a service's instances.
 #[derive(Debug)]
 pub(crate) struct InstanceTls {
-    /// The certificate of this process. `None`: it has none.
+    /// This process's certificate, if it has one.
     credentials: Option<Credentials>,
-    /// The CAs and the server name of `BalancerBuilder::tls_ca`. If they are set, all instances
-    /// serve TLS, and prove that name instead of an identity.
+    /// The CA file and server name from `BalancerBuilder::tls_ca`. If set, TLS is required and
+    /// instances are verified by name instead of by identity.
     custom_ca: Option<(CaFile, String)>,
-    /// If set, all instances serve TLS and prove this identity.
+    /// If set, TLS is required and every instance must authenticate with this identity.
     identity: Option<Arc<str>>,
 }
 
@@ -46,11 +46,12 @@ pub(crate) enum HandshakeError {
 }
 
 impl InstanceTls {
-    /// Creates the settings for one service.
+    /// Creates the TLS configuration for one service.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the file of the CA cannot be used, or this process has no certificate
-    /// and needs one.
+    ///
+    /// Returns [`Error::Invalid`] if the CA file can't be loaded, or if an identity is required but
+    /// this process has no certificate.
     pub(crate) fn new(
         credentials: Option<Credentials>,
         verification: Option<&PeerVerification>,
@@ -69,7 +70,8 @@ impl InstanceTls {
             }
             Some(PeerVerification::Identity(identity)) if tls.credentials.is_none() => {
                 return Err(Error::Invalid(format!(
-                    "instances must prove {identity}, but this client has no certificate: set TRIMTAB_TLS"
+                    "cannot verify instances as {identity}, because this client has no \
+                     certificate; set TRIMTAB_TLS"
                 ).into()));
             }
             Some(PeerVerification::Identity(identity)) => tls.identity = Some(Arc::clone(identity)),
@@ -77,8 +79,7 @@ impl InstanceTls {
         Ok(tls)
     }
 
-    /// Returns when the identity of an instance is revoked. Never returns for an instance without
-    /// an identity.
+    /// Waits until `identity` is revoked. Never returns if the instance has no identity.
     pub(crate) async fn revoked(&self, identity: Option<&str>) {
         let (Some(credentials), Some(identity)) = (&self.credentials, identity) else {
             return std::future::pending().await;
@@ -87,22 +88,24 @@ impl InstanceTls {
         let mut changes = credentials.revoked();
         let identity = identity.into();
         while !credentials.is_revoked(&identity) {
-            // This cannot fail, because `credentials` has the sender.
+            // This can't fail, because `credentials` keeps the sender alive.
             let _ = changes.changed().await;
         }
     }
 
-    /// Whether connections to an instance use TLS. `identity` is the one that it must prove, if it
-    /// serves TLS. Without a certificate, this process tries it without TLS: while a cluster moves
-    /// to TLS, instances accept both.
+    /// Returns `true` if TLS should be used for an instance that registered with `identity`.
+    ///
+    /// A client without a certificate tries plaintext even for TLS instances, since they accept
+    /// both during a migration to TLS.
     pub(crate) fn applies_to(&self, identity: Option<&Arc<str>>) -> bool {
         self.custom_ca.is_some()
             || self.identity.is_some()
             || (identity.is_some() && self.credentials.is_some())
     }
 
-    /// Starts TLS on a connection, if it applies to the instance. `host` is the host of its
-    /// address, and `protocol` is the name for ALPN.
+    /// Performs the TLS handshake, if TLS applies to the instance.
+    ///
+    /// `host` comes from the instance's address, and `protocol` is the ALPN protocol name.
     pub(crate) async fn secure(
         &self,
         stream: TcpStream,
@@ -128,8 +131,10 @@ impl InstanceTls {
         }
     }
 
-    /// Waits a moment for a refusal. In TLS 1.3, a server refuses the certificate of a client only
-    /// after the client has completed its handshake.
+    /// Waits briefly to see whether the server rejects our certificate.
+    ///
+    /// In TLS 1.3, a rejection only arrives after the client has finished its side of the
+    /// handshake.
     pub(crate) async fn check_accepted(
         &self,
         stream: &mut ClientStream,
@@ -140,7 +145,7 @@ impl InstanceTls {
         match timeout(FIRST_DATA_TIMEOUT, wait_for_data(stream)).await {
             Ok(Err(ConnectError::Io(_))) => Err(HandshakeError::Closed),
             Ok(Err(error)) => Err(self.failed(error)),
-            // Silence is no refusal, because some servers wait for the client to speak first.
+            // A timeout isn't a rejection, because some servers wait for the client to send first.
             Ok(Ok(())) | Err(_) => Ok(()),
         }
     }

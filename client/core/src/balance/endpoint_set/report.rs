@@ -1,4 +1,4 @@
-//! Metrics and log messages about the endpoints of a service.
+//! Metrics and logging for a service's endpoints.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,14 +23,14 @@ impl<C: Connection> EndpointSet<C> {
 
         let (reason, why) = match reason {
             EjectionReason::ConsecutiveFailures(failures) => {
-                let why = format!("{failures} consecutive calls failed");
+                let why = format!("{failures} consecutive requests failed");
                 ("consecutive_failures", why)
             }
             EjectionReason::SuccessRate { observed, mean } => {
                 let observed = observed * 100.0;
                 let mean = mean * 100.0;
                 let why =
-                    format!("{observed:.1} % of its calls succeeded, of its group {mean:.1} %");
+                    format!("success rate is {observed:.1}% (group average {mean:.1}%)");
                 ("success_rate", why)
             }
         };
@@ -66,7 +66,7 @@ impl<C: Connection> EndpointSet<C> {
         self.metrics.update(revision, unreachable_weight, groups);
     }
 
-    /// Logs each change of the groups that take the calls.
+    /// Logs changes in the fallback state.
     pub(super) fn log_fallback(&mut self, fallback: &Fallback) {
         let before = self.fallback.replace(fallback.clone());
         if before.as_ref() == Some(fallback) {
@@ -80,13 +80,13 @@ impl<C: Connection> EndpointSet<C> {
         if fallback.is_degraded() {
             tracing::warn!(
                 service, revision, %level, ?unreachable,
-                "not all groups with weight can be reached"
+                "unable to route traffic according to the weights"
             );
         } else if before.is_some_and(|before| before.is_degraded()) {
             tracing::info!(
                 service,
                 revision,
-                "all groups with weight can be reached again"
+                "all weighted groups are reachable again"
             );
         }
     }

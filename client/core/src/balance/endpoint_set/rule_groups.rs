@@ -1,4 +1,4 @@
-//! Builds the pickers for the calls that rules route.
+//! Pickers for requests that match a routing rule.
 
 use std::sync::Arc;
 
@@ -14,8 +14,9 @@ use crate::sticky::BUCKETS;
 type GroupPicker<C> = (Arc<str>, Picker<Arc<Endpoint<C>>>);
 
 impl<C: Connection> EndpointSet<C> {
-    /// Builds a picker for each group that a rule names, in which that group has all weight. Its
-    /// endpoints share the connections of the main picker, but report their calls separately.
+    /// Builds a single-group picker for each group targeted by a rule.
+    ///
+    /// These pickers share the main picker's connections, but report their load separately.
     pub(super) fn rule_pickers(
         &mut self,
         config: &PickerConfig<'_>,

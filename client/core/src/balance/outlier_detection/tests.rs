@@ -1,4 +1,4 @@
-//! Ejections: which endpoints, for how long, how many at a time, and how they end.
+//! Tests for ejection triggers, durations, limits and recovery.
 
 use proptest::prelude::*;
 use rand::SeedableRng;
@@ -7,7 +7,7 @@ use rand::rngs::SmallRng;
 use super::*;
 use crate::outcome::Outcome;
 
-/// One group of endpoints.
+/// A fixture with one group of endpoints and its outlier detector.
 struct Group {
     name: Arc<str>,
     ids: Vec<Arc<str>>,
@@ -49,7 +49,7 @@ impl Group {
         changes.into_iter().map(|change| change.ejected).collect()
     }
 
-    /// Returns how often the limit of consecutive failures was reached.
+    /// Records failures and returns how many of them reported reaching the failure limit.
     fn fail(&self, endpoint: usize, times: u32) -> usize {
         let requests = (0..times).map(|_| self.counters[endpoint].record(Outcome::Failure));
         requests.filter(|reached| *reached).count()
@@ -111,7 +111,7 @@ fn ejections_grow_with_each_failure_and_shrink_with_good_intervals() {
     group.now += duration;
     assert!(group.detect().contains(&None));
     group.succeed(0, 1);
-    assert_eq!(group.fail(0, 4), 0, "a success closes it");
+    assert_eq!(group.fail(0, 4), 0, "a success ends the half-open state");
     group.succeed(0, 1);
     for _ in 0..12 {
         group.succeed(0, 1);
@@ -138,7 +138,7 @@ fn bad_success_rate_ejects_at_the_end_of_the_interval() {
         [Some((EjectionReason::SuccessRate { observed, mean }, _))] => {
             assert!(
                 (observed - 0.75).abs() < 1e-9 && mean > 0.95,
-                "{observed} of {mean}"
+                "observed {observed}, mean {mean}"
             );
         }
         ref other => panic!("{other:?}"),
@@ -147,7 +147,7 @@ fn bad_success_rate_ejects_at_the_end_of_the_interval() {
 }
 
 #[test]
-fn rates_of_few_calls_few_endpoints_or_small_gaps_eject_none() {
+fn success_rate_ejection_ignores_small_samples_and_small_gaps() {
     for (endpoints, requests, failures) in [(4, 200, 100), (6, 90, 45), (6, 1_000, 40)] {
         let mut group = Group::new(endpoints);
         for endpoint in 0..endpoints {

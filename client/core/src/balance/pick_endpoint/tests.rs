@@ -1,4 +1,4 @@
-//! Which groups retries go to.
+//! Tests for how retries move between groups.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -13,7 +13,7 @@ type TestPicker = Picker<Arc<Endpoint<FakeConnection>>>;
 
 const NAMES: [&str; 4] = ["v1", "v2", "v3", "v4"];
 
-/// Each group has this weight and this number of instances. All instances are connected.
+/// Builds a picker from `(weight, instance count)` pairs, with every instance connected.
 fn picker(groups: &[(u32, usize)]) -> TestPicker {
     let now = Instant::now();
     let instance = |group: &str, number: usize| Instance {
@@ -45,7 +45,7 @@ fn picker(groups: &[(u32, usize)]) -> TestPicker {
     endpoint_set.picker(now, &mut rng())
 }
 
-/// The groups of a call's attempts. All attempts fail.
+/// Simulates a request that keeps failing, and returns the group used for each attempt.
 fn attempt_groups(picker: &TestPicker, attempts: usize) -> Vec<Arc<str>> {
     let (mut choice, mut tried) = (None, Vec::new());
     let (mut rng, now, affinity) = (rng(), Instant::now(), Affinity::default());
@@ -63,7 +63,7 @@ fn attempt_groups(picker: &TestPicker, attempts: usize) -> Vec<Arc<str>> {
     attempts.collect()
 }
 
-/// The groups of the three attempts of failing calls, and the number of calls for each sequence.
+/// Simulates requests that fail three times, and counts how many took each path through the groups.
 fn paths(picker: &TestPicker, requests: usize) -> BTreeMap<String, usize> {
     let mut paths = BTreeMap::new();
     for _ in 0..requests {
@@ -89,7 +89,7 @@ fn retry_leaves_a_group_of_one_endpoint() {
 }
 
 #[test]
-fn second_retry_leaves_a_group_with_few_of_the_calls() {
+fn second_retry_leaves_a_low_weight_group() {
     let canary = picker(&[(9_000, 5), (1_000, 5)]);
     assert_eq!(
         paths(&canary, 1_000),
@@ -104,7 +104,7 @@ fn retry_never_goes_to_a_group_without_weight() {
 }
 
 #[test]
-fn retry_takes_a_tried_endpoint_if_there_is_no_other() {
+fn retry_reuses_an_endpoint_as_a_last_resort() {
     let two = picker(&[(9_000, 1), (1_000, 1)]);
     let paths = paths(&two, 1_000);
     assert_eq!(paths.keys().collect::<Vec<_>>(), ["v1 v2 v1", "v2 v1 v1"]);

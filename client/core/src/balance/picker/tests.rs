@@ -1,4 +1,4 @@
-//! Which group and endpoint the picker picks, without a network.
+//! Tests for group and endpoint selection, using fake endpoints.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ fn shares_depend_on_weights_and_not_on_the_number_of_endpoints() {
 }
 
 #[test]
-fn group_with_all_weight_takes_all_calls() {
+fn group_with_full_weight_receives_all_traffic() {
     let picker = picker(vec![
         group("v1", Standby, 0, &[Connected; 3]),
         group("v2", Active, 10_000, &[Connected; 2]),
@@ -91,7 +91,7 @@ fn calls_fall_back_to_standby_then_dark_then_retiring_groups() {
 }
 
 #[test]
-fn group_that_is_being_connected_keeps_its_share() {
+fn connecting_group_keeps_its_share() {
     let picker = picker(vec![
         group("v1", Active, 9_000, &[Connecting; 3]),
         group("v2", Active, 1_000, &[Connected]),
@@ -176,7 +176,7 @@ fn other_groups_are_picked_by_share_if_they_have_an_accepted_endpoint() {
 }
 
 #[test]
-fn calls_follow_capacity_under_load_and_without() {
+fn traffic_is_proportional_to_capacity_when_busy_or_idle() {
     for is_loaded in [true, false] {
         let mut group = group("v1", Active, 10_000, &[Connected; 2]);
         group.candidates[1].capacity = 300;
@@ -193,10 +193,10 @@ fn calls_follow_capacity_under_load_and_without() {
     }
 }
 
-/// Three equal endpoints get 50 calls a second. A call takes about 5 ms. One call in a hundred
-/// takes about 50 ms.
+/// Sends 50 requests per second to three identical endpoints. Most take about 5 ms, but 1% take
+/// about 50 ms.
 #[test]
-fn equal_endpoints_share_few_calls_evenly() {
+fn identical_endpoints_share_low_traffic_evenly() {
     const WINDOW_REQUESTS: u64 = 250;
     let (mut rng, started) = (rng(), Instant::now());
     let picker = picker(vec![group("v1", Active, 10_000, &[Connected; 3])]);
@@ -230,7 +230,7 @@ fn equal_endpoints_share_few_calls_evenly() {
 }
 
 #[test]
-fn slow_endpoint_gets_no_calls_until_it_is_tried_again() {
+fn slow_endpoint_is_avoided_until_its_latency_decays() {
     let group = group("v1", Active, 10_000, &[Connected; 10]);
     let stats = group
         .candidates
@@ -281,7 +281,7 @@ fn shares_are_exact_while_endpoints_come_and_go() {
 }
 
 proptest! {
-    /// Each call goes to a connected endpoint of the first level that can be reached.
+    /// Every request goes to a connected endpoint at the first reachable fallback level.
     #[test]
     fn calls_go_to_connected_endpoints_of_the_right_level(
         shape in proptest::collection::vec(

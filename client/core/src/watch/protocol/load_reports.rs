@@ -1,4 +1,4 @@
-//! Reports the load of a caller on its watch stream.
+//! Encodes load reports for the watch stream.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -14,22 +14,23 @@ use crate::caller_info::CallerInfo;
 use crate::load_report::{GroupReport, Loads};
 use crate::watch::subscriptions::{Subscriptions, WatchedService};
 
-/// The maximum number of load reports in one message.
+/// Maximum group entries per message.
 const LOADS_MAX: usize = 1_024;
 
-/// A message ends with the group that exceeds this size. A replica refuses one with too many
-/// fields.
+/// Size at which a new message is started, since replicas reject messages with too many fields.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
-/// The time between load reports, if the replica does not set it.
+/// Default reporting interval, used if the replica doesn't specify one.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Bounds of the interval that a replica may set.
+/// Bounds on the interval that a replica can request.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 impl WatchProtocol {
-    /// Queues a report of the load since the last report. The first report contains all groups.
-    /// Does nothing while messages wait, so that reports do not accumulate.
+    /// Queues a report covering the time since the last one.
+    ///
+    /// A stream's first report includes idle groups. To keep reports from piling up, this does
+    /// nothing while other messages are queued.
     pub fn report_load(&mut self, subscriptions: &Subscriptions, now: Instant) {
         if !self.outbox.is_empty() {
             return;
@@ -44,8 +45,9 @@ impl WatchProtocol {
     }
 }
 
-/// All requests of a stream that only reports the last calls to these services. Empty if there is
-/// nothing to report.
+/// Returns the messages for a one-off stream that flushes these services' unreported load.
+///
+/// The result is empty if there is nothing to report.
 pub fn final_report(
     caller: &CallerInfo,
     services: &[Arc<Loads>],
@@ -57,19 +59,17 @@ pub fn final_report(
         return Vec::new();
     }
 
-    // This is the last report. A call that it reported as in flight would never be reported as
-    // ended.
+    // No later report will follow, so requests reported as in flight would never appear to finish.
     for load in reports.iter_mut().flat_map(|report| &mut report.loads) {
         load.in_flight = 0;
     }
 
-    // This stream sends no acks. It connects as an observer, because the registry does not wait for
-    // the acks of observers.
+    // Connect as an observer, so that the registry doesn't wait for acks from this stream.
     let hello = Request::Hello(wire::Hello {
         observer: true,
         ..hello(caller)
     });
-    // A replica accepts reports only about the services of the stream.
+    // Replicas only accept reports for services that the stream subscribes to.
     let subscriptions = services.iter().map(|loads| {
         Request::Subscribe(wire::Subscribe {
             service: loads.service().to_string(),
@@ -84,7 +84,7 @@ pub fn final_report(
         .collect()
 }
 
-/// Takes the counts since the last report, and converts them to messages.
+/// Drains the services' counters into wire messages.
 fn take_reports<'a>(
     services: impl Iterator<Item = &'a Arc<Loads>>,
     now: Instant,
@@ -110,14 +110,14 @@ fn take_reports<'a>(
         }
     }
 
-    // A report has room for a limited number of instances, so those with most errors are kept.
+    // Reports can only list so many instances, so keep those with the most errors.
     instance_errors.sort_by_key(|instance| Reverse((instance.errors, instance.client_errors)));
     instance_errors.truncate(REPORTED_INSTANCES_MAX);
 
     split_into_messages(loads, instance_errors)
 }
 
-/// Divides the loads into messages of limited size. The first message has all `instance_errors`.
+/// Splits `loads` into size-limited messages, attaching `instance_errors` to the first.
 fn split_into_messages(
     loads: Vec<wire::GroupLoad>,
     mut instance_errors: Vec<wire::InstanceErrors>,
@@ -153,7 +153,7 @@ pub(super) fn report_interval(welcome: &wire::Welcome) -> Duration {
         .clamp(REPORT_INTERVAL_MIN, REPORT_INTERVAL_MAX)
 }
 
-/// A report of the calls in flight, if there are any.
+/// Returns a report containing only in-flight counts, or `None` if nothing is in flight.
 pub(super) fn requests_in_flight(watched: &WatchedService) -> Option<Request> {
     let loads: Vec<wire::GroupLoad> = watched
         .loads()

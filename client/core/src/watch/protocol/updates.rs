@@ -1,4 +1,4 @@
-//! Applies the messages of a watch stream to the known views.
+//! Applies watch stream updates to the client's views.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,13 @@ use crate::error::Error;
 use crate::watch::received_view::ReceivedView;
 use crate::watch::subscriptions::{Source, Subscriptions, ViewState};
 
-/// The maximum time for which a registry can delay an ack.
+/// Cap on the ack delay that the registry can request.
 const ACK_DELAY_MAX: Duration = Duration::from_secs(5);
 
 impl WatchProtocol {
-    /// Applies an update of one service. Revisions never decrease. Returns the service if its state
-    /// changed.
+    /// Applies an update, returning the service's name if its state changed.
+    ///
+    /// Updates from a lagging replica never move a view back to an older revision.
     pub(super) fn apply(
         &mut self,
         subscriptions: &mut Subscriptions,
@@ -44,18 +45,17 @@ impl WatchProtocol {
         let known = &watched.state;
         let is_first = !self.subscription(&service).has_state;
         let has_foreign_view = self.is_foreign_view(known);
-        // A new registry may not know all instances yet, so the view of the earlier registry stays
-        // in use. `replace_foreign_views` requests the new view when that time is over.
+        // Keep the previous cluster's view while instances register with the new cluster.
+        // `replace_foreign_views` requests a fresh view after the warmup.
         if self.keep_views_until.is_some() && has_foreign_view {
             return Ok(None);
         }
 
-        // The first state from a replica that has all confirmed changes replaces even a higher
-        // revision, because that revision cannot have come from this registry. Any other replica
-        // may just be behind.
+        // An up-to-date replica's first response overrides even a higher local revision, which
+        // can't have come from this registry. Other replicas may simply be lagging.
         let force_replace = is_first && self.is_current;
         self.subscription(&service).has_state = true;
-        // Only a delta can ask for a delayed ack. `apply_delta` schedules that one.
+        // Only deltas can request a delayed ack, which `apply_delta` schedules.
         if !matches!(update, Response::Delta(_)) {
             self.schedule_ack(&service, known, Duration::ZERO);
         }
@@ -71,8 +71,8 @@ impl WatchProtocol {
                 self.absent(known, absent.revision, force_replace)
             }
             Response::Unchanged(_) => {
-                // The replica takes this process to have its view. If that is wrong, the whole view
-                // must be requested.
+                // The replica assumes that we already have its view. If we don't, request it in
+                // full.
                 if has_foreign_view || !matches!(known, ViewState::Present { .. }) {
                     self.resubscribe(&service)?;
                 }
@@ -85,8 +85,8 @@ impl WatchProtocol {
         };
 
         if next_state.revision() < watched.state.revision() {
-            // Acks are sent only for revisions above the last ack. Without this reset, the lower
-            // revision would never be acknowledged.
+            // Only revisions above `acked` are acknowledged, so reset it when the revision goes
+            // backward.
             self.subscription(&service).acked = 0;
         }
         watched.state = next_state;
@@ -97,8 +97,9 @@ impl WatchProtocol {
         self.subscribed.entry(Arc::clone(service)).or_default()
     }
 
-    /// Sets the time of the ack for an update of the state `known`. One ack covers all updates
-    /// since the last ack, so it is sent at the earliest of their times.
+    /// Schedules the ack for an update to `known`.
+    ///
+    /// Acks are cumulative, so the earliest deadline wins when several updates are pending.
     fn schedule_ack(&mut self, service: &Arc<str>, known: &ViewState, delay: Duration) {
         let at = self.now + delay;
         let subscription = self.subscription(service);
@@ -107,12 +108,12 @@ impl WatchProtocol {
         }
     }
 
-    /// Whether the known view is from another cluster than the replica's.
+    /// Returns `true` if our view came from a different cluster than this replica's.
     fn is_foreign_view(&self, known: &ViewState) -> bool {
         matches!(known, ViewState::Present { source, .. } if source.cluster() != self.cluster)
     }
 
-    /// Requests the view of each service whose view came from another cluster.
+    /// Requests a replacement for every view that came from a different cluster.
     pub(super) fn replace_foreign_views(
         &mut self,
         subscriptions: &Subscriptions,
@@ -128,7 +129,7 @@ impl WatchProtocol {
         Ok(())
     }
 
-    /// The state after a whole view; `None` if the view is not newer than the known view.
+    /// Decodes a full view, or returns `None` if the current state should be kept.
     fn decode_view(
         &self,
         service: &Arc<str>,
@@ -141,13 +142,13 @@ impl WatchProtocol {
         if force_replace && revision < known_revision {
             tracing::warn!(
                 %service, revision, known_revision,
-                "the known view did not come from this registry, and is replaced"
+                "replacing a view that did not come from this registry"
             );
         } else if !should_replace(known, update, self.cluster) {
             if revision < known_revision {
                 tracing::info!(
                     %service, revision, known_revision,
-                    "the replica sent an older view than the known one, which stays in use"
+                    "ignoring an outdated view from the replica"
                 );
             }
             return Ok(None);
@@ -159,7 +160,7 @@ impl WatchProtocol {
         if let Source::Disk { cluster } = known.source() {
             tracing::info!(
                 %service, revision, known_revision, other_cluster = cluster != self.cluster,
-                "the registry answers, its view replaces the cached one"
+                "replacing the cached view with one from the registry"
             );
         }
 
@@ -170,7 +171,8 @@ impl WatchProtocol {
         }))
     }
 
-    /// The state after a delta. Requests the whole view if the delta does not apply.
+    /// Applies a delta and returns the new state, or requests the full view if the delta doesn't
+    /// apply.
     fn apply_delta(
         &mut self,
         service: &Arc<str>,
@@ -188,7 +190,7 @@ impl WatchProtocol {
                 ..
             } if *cluster == self.cluster => view.apply(delta),
             _ => Err(Error::Malformed(format!(
-                "delta of {service}: there is no view that it applies to"
+                "delta for {service}: no base view to apply it to"
             ))),
         };
 
@@ -204,7 +206,7 @@ impl WatchProtocol {
                 }))
             }
             Err(error) => {
-                tracing::warn!(%service, %error, "requesting the view");
+                tracing::warn!(%service, %error, "failed to apply delta; requesting the full view");
                 self.subscription(service).awaiting_view = true;
                 self.resubscribe(service)?;
                 Ok(None)
@@ -212,8 +214,8 @@ impl WatchProtocol {
         }
     }
 
-    /// The state after the replica reported that the service is not registered. `None` if the known
-    /// state stays in use.
+    /// Returns the new state for a service reported as unregistered, or `None` to keep the current
+    /// state.
     fn absent(&self, known: &ViewState, revision: u64, force_replace: bool) -> Option<ViewState> {
         let cluster = self.cluster;
         let should_replace = match known {
@@ -222,7 +224,8 @@ impl WatchProtocol {
                 force_replace || revision > known.revision()
             }
             ViewState::Absent { .. } => true,
-            // A new registry may not know a running service yet: its last view stays in use.
+            // The service may not have registered with a new cluster yet, so keep its last view
+            // unless the cluster was restored from the old one's backup.
             ViewState::Present { source, .. } => source.cluster() == self.restored_from,
         };
         should_replace.then_some(ViewState::Absent { revision, cluster })
@@ -234,14 +237,16 @@ impl WatchProtocol {
         }
     }
 
-    /// Subscribes again, without a known revision. It does not unsubscribe first: the registry
-    /// would then not count this caller for a moment.
+    /// Requests the full view by subscribing again without a known revision.
+    ///
+    /// Doesn't unsubscribe first, because the registry would briefly lose track of this caller.
     ///
     /// # Errors
-    /// The replica causes more requests than it reads.
+    ///
+    /// Fails if the outbox is full, which means that the replica isn't reading our messages.
     fn resubscribe(&mut self, service: &Arc<str>) -> Result<(), DisconnectReason> {
         if self.outbox.len() >= OUTBOX_MAX {
-            let reason = format!("the replica does not read {OUTBOX_MAX} waiting requests");
+            let reason = format!("the replica is not reading the stream ({OUTBOX_MAX} messages queued)");
             return Err(DisconnectReason::Broken(reason));
         }
 
@@ -254,12 +259,12 @@ impl WatchProtocol {
     }
 }
 
-/// Whether an update replaces the known view.
+/// Returns `true` if `update` should replace the known state.
 ///
-/// Within a cluster, the newer revision is used, because a replica may be behind. If the revision
-/// is the same and the checksum differs, one of the views is wrong. Then the new view is used. A
-/// view of the current cluster replaces a view of another cluster. A view from the registry
-/// replaces the same view from the cache.
+/// - Within a cluster, the newer revision wins, since replicas can lag.
+/// - At the same revision, the update wins if its checksum differs (one of the views must be wrong)
+///   or if the known view came from the cache.
+/// - A view from a different cluster is always replaced.
 fn should_replace(known: &ViewState, update: &wire::ViewUpdate, cluster: u64) -> bool {
     match known {
         ViewState::Unknown => true,
@@ -279,8 +284,8 @@ fn should_replace(known: &ViewState, update: &wire::ViewUpdate, cluster: u64) ->
     }
 }
 
-/// Whether the cluster `known` differs from the cluster `replica`. `replica` is 0 until the replica
-/// has sent its cluster id.
+/// Returns `true` if the cluster IDs differ. A `replica` ID of 0 means unknown and matches
+/// anything.
 fn is_other_cluster(known: u64, replica: u64) -> bool {
     replica != 0 && known != replica
 }

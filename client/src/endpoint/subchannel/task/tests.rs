@@ -1,4 +1,4 @@
-//! Tests of when an endpoint reconnects.
+//! Tests for endpoint reconnection.
 
 use std::io;
 
