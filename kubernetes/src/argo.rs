@@ -1,7 +1,12 @@
-//! Judges releases for Argo Rollouts. Argo owns the Pods, and the registry owns the calls.
+//! Canary analysis for Argo Rollouts: Argo manages the Pods, and the registry manages traffic.
 //!
-//! Argo starts all new Pods, and pauses. The sync starts a rollout, and later resumes or aborts the
-//! Rollout. `rules` decides that from the current state alone, so a process can end at any moment.
+//! Argo scales up the new release and pauses. The sync controller then starts a Trimtab rollout
+//! and, depending on the verdict, resumes or aborts Argo. In these modules, a capitalized *Rollout*
+//! is Argo's resource and a lowercase *rollout* is Trimtab's.
+//!
+//! Each reconcile reads the state of Kubernetes (`releases`) and the registry (`service_state`),
+//! picks at most one action (`rules`), and performs it (`execute`). Decisions depend only on
+//! current state, so the controller can safely restart at any time.
 
 mod action;
 mod events;
@@ -36,12 +41,12 @@ use crate::argo::rules::Decision;
 use crate::argo::service_state::ServiceState;
 use crate::inventory::Sets;
 
-/// How often the registry is read during a release, and otherwise. A change of the Rollout is
-/// handled at once.
+/// Registry poll intervals during and between deploys. Changes to the Rollout itself are handled
+/// immediately.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The Rollouts of one namespace that are handled at the same time.
+/// Maximum concurrent reconciles per namespace.
 const CONCURRENCY: u16 = 8;
 
 pub(crate) struct Controller {
@@ -50,14 +55,14 @@ pub(crate) struct Controller {
     pub(crate) source: String,
     pub(crate) sets: watch::Receiver<Sets>,
     pub(crate) is_active: watch::Receiver<bool>,
-    /// The last message of each Event and when it was written, by UID and key. It only avoids
-    /// repeated requests to the apiserver, so it may be lost.
+    /// Each Event's last message and write time, by Rollout UID and Event key. This only avoids
+    /// redundant writes, so it's safe to lose.
     pub(crate) written_events: Mutex<HashMap<String, (String, Instant)>>,
     pub(crate) rejections: Mutex<Rejections>,
 }
 
 impl Controller {
-    /// Follows the Rollouts of a namespace. Never returns. Without Argo's CRD, it waits for that.
+    /// Reconciles a namespace's Rollouts forever, waiting for Argo's CRD if it isn't installed yet.
     pub(crate) async fn run(self: Arc<Self>, namespace: String) {
         let config = watcher::Config::default().timeout(WATCH_TIMEOUT_SECONDS);
         let reconcile = |argo: Arc<ArgoRollout>, this: Arc<Self>| async move {
@@ -71,7 +76,7 @@ impl Controller {
 
         while let Some(result) = results.next().await {
             if let Err(controller::Error::QueueError(error)) = result {
-                tracing::warn!(%namespace, "cannot watch the Rollouts of Argo: {}", describe(&error));
+                tracing::warn!(%namespace, "failed to watch Argo Rollouts: {}", describe(&error));
             }
         }
     }
@@ -80,8 +85,7 @@ impl Controller {
         Api::namespaced_with(self.client.clone(), namespace, &resource())
     }
 
-    /// Decides and carries out the next action for a Rollout, and writes its Events. Returns the
-    /// time until the next call.
+    /// Performs a Rollout's next action and records its Events. Returns the requeue delay.
     async fn reconcile(&self, argo: &ArgoRollout) -> Duration {
         let releases = match &*self.sets.borrow() {
             Ok(snapshot) if *self.is_active.borrow() => Releases::new(argo, &self.source, snapshot),
@@ -112,7 +116,8 @@ impl Controller {
         }
     }
 
-    /// Sends an action, unless it was refused recently. Returns the Event about its result.
+    /// Executes an action, unless it's in backoff after a rejection. Returns an Event describing
+    /// the outcome, if one is needed.
     async fn try_action(
         &self,
         argo: &ArgoRollout,
@@ -145,13 +150,13 @@ impl Controller {
         }
     }
 
-    /// Reads the state of the service from the registry. Returns `None` if the service is not
-    /// registered yet, or if the registry has no current answer.
+    /// Fetches the service's state from the registry. Returns `None` if the service isn't
+    /// registered yet or no fresh, consistent state is available.
     async fn read(&self, releases: &Releases) -> Option<ServiceState> {
         let name = &releases.service;
-        let log = |error: &_| tracing::debug!(service = %name, "cannot read the service: {error}");
+        let log = |error: &_| tracing::debug!(service = %name, "failed to read service: {error}");
 
-        // This read comes first, because it waits until the replica has all changes.
+        // List rollouts first, because that RPC waits for the replica to catch up.
         let mut list = self
             .admin
             .list_rollouts(Some(name))
@@ -164,8 +169,8 @@ impl Controller {
         list.rollouts.retain(|rollout| !rollout.plan().is_bake);
         status.rollout.take_if(|rollout| rollout.plan().is_bake);
 
-        // The two reads are not atomic. If they disagree about the route or the newest rollout, a
-        // decision could rest on a state that never existed. The next call reads again.
+        // The two reads aren't atomic. If they disagree about the route or the latest rollout, wait
+        // for the next reconcile rather than act on a state that never existed.
         let is_behind = list
             .rollouts
             .iter()
@@ -194,8 +199,7 @@ impl Controller {
         Some(service)
     }
 
-    /// Writes the Events of a Rollout, except those that were written recently with the same
-    /// message.
+    /// Records a Rollout's Events, skipping recent duplicates.
     async fn write(&self, argo: &ArgoRollout, events: Vec<Event>) {
         self.written_events
             .lock()
@@ -220,7 +224,7 @@ impl Controller {
                         .insert(key, (event.message, Instant::now()));
                 }
                 Err(error) => {
-                    tracing::warn!(rollout = %argo.name_any(), "cannot write an Event: {}", describe(&error))
+                    tracing::warn!(rollout = %argo.name_any(), "failed to write Event: {}", describe(&error))
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,38 +10,40 @@ use trimtab_tls::credentials::TLS_ENV_VAR;
 use crate::logging::LogFormat;
 use crate::pod::settings::{NAME_RULE, is_name};
 
-/// The id of the flag `--man`.
+/// The clap ID for `--man`.
 pub(crate) const MAN: &str = "man";
 
 const AFTER_HELP: &str = "\
-Labels of a Pod:
-  trimtab/service      The service. Pods without this label are ignored
-  trimtab/group        The release [default: main]
+Pod labels:
+  trimtab/service      Service name. Pods without this label are ignored
+  trimtab/group        Release name [default: main]
 
-Annotations of a Pod:
-  trimtab/port         Number or name of the port [default: the only TCP port of the only container]
-  trimtab/capacity     Relative weight in the group, 1 to 10000 [default: 100]
+Pod annotations:
+  trimtab/port         Port number or name. Optional if the Pod has one container and one TCP port
+  trimtab/capacity     Relative weight within the group, 1 to 10000 [default: 100]
   trimtab/protocol     http1 or http2
-  trimtab/serves-tls   true: the Pod serves TLS with the role service/SERVICE [default: false]
+  trimtab/serves-tls   Whether the Pod serves TLS with the role service/SERVICE [default: false]
 
-Annotation of a Rollout:
-  trimtab/rollout      The plan flags of `trimtab rollout start`. May be empty
+Argo Rollout annotations:
+  trimtab/rollout      Plan flags, as for `trimtab rollout start`. May be empty
 
-Give each Pod the readiness gate trimtab/registered and a preStop sleep of 5 seconds. Then a rolling
-update loses no call. `kubectl describe pod` shows why a Pod is not registered.
+To avoid dropping requests during rolling updates, give each Pod the trimtab/registered readiness
+gate and a 5-second preStop sleep. If a Pod isn't registered, `kubectl describe pod` shows why.
 
-Run two processes for each source. One is active, and the other takes over. A process that stops or
-cannot reach the apiserver removes no instance.
+Run two controllers per source, one active and one on standby. Instances stay registered if a
+controller stops or can't reach the API server.
 
-The apiserver is that of KUBECONFIG or ~/.kube/config, or else that of the Pod's service account.
-The sync must be allowed to list and watch pods, patch pods/status, list services, create and patch
-events, and get nodes. --argo-rollouts needs to get, list and watch rollouts, and patch their status.
-Log lines go to stderr. TRIMTAB_LOG selects them, for example trimtab_kubernetes=debug.
+The controller connects using KUBECONFIG or ~/.kube/config, falling back to the Pod's service
+account. It needs permission to list and watch pods, patch pods/status, list services, create and
+patch events, and get nodes. With --argo-rollouts, it also needs to get, list and watch rollouts,
+and patch rollouts/status.
+
+Logs go to stderr. Set TRIMTAB_LOG to filter them, for example trimtab_kubernetes=debug.
 
 Example:
   trimtab-kubernetes --source east --namespaces shop,search --endpoints a:7070,b:7070,c:7070";
 
-/// Registers the Pods of a Kubernetes cluster as instances of a Trimtab registry
+/// Registers Kubernetes Pods as instances in a Trimtab registry
 #[derive(Debug, Parser)]
 #[command(
     version,
@@ -60,7 +62,8 @@ pub(crate) struct Args {
     )]
     pub(crate) source: String,
 
-    /// Namespaces to watch. The source's instances of other namespaces stay, and raise an alarm
+    /// Namespaces to watch. If the source has instances in other namespaces, they stay registered
+    /// and raise an alarm
     #[arg(
         long,
         env = "TRIMTAB_NAMESPACES",
@@ -72,7 +75,7 @@ pub(crate) struct Args {
     )]
     pub(crate) namespaces: Vec<String>,
 
-    /// All replicas of the registry. Only the leader accepts the sync
+    /// Registry endpoints. List every replica, because the controller must connect to the leader
     #[arg(
         long,
         env = "TRIMTAB_ENDPOINTS",
@@ -82,17 +85,16 @@ pub(crate) struct Args {
     )]
     pub(crate) endpoints: String,
 
-    /// Directory with tls.crt, tls.key and ca.crt, of the role source/NAME
+    /// Directory containing tls.crt, tls.key and ca.crt for the role source/NAME
     #[arg(long, env = TLS_ENV_VAR, hide_env_values = true, value_name = "DIR")]
     pub(crate) tls: Option<PathBuf>,
 
-    /// Judge the releases of Argo Rollouts. Each template of a Rollout is then a group. The
-    /// replicas need --deployer-sources
+    /// Run canary analysis for Argo Rollouts, treating each Pod template as a group. Requires
+    /// --deployer-sources on the registry
     #[arg(long, env = "TRIMTAB_ARGO_ROLLOUTS", hide_env_values = true)]
     pub(crate) argo_rollouts: bool,
 
-    /// Accept TCP connections here once the registry has accepted this process, for a readiness
-    /// probe
+    /// Address for a TCP readiness probe. The port opens once the registry accepts this controller
     #[arg(
         long,
         env = "TRIMTAB_HEALTH_PROBE_ADDRESS",
@@ -101,7 +103,7 @@ pub(crate) struct Args {
     )]
     pub(crate) health_probe_address: Option<SocketAddr>,
 
-    /// Format of log lines
+    /// Log format
     #[arg(
         long,
         env = "TRIMTAB_LOG_FORMAT",

@@ -1,4 +1,7 @@
-//! The Pods of all namespaces, and the set of instances that they make for each service.
+//! Tracks the watched Pods and builds each service's instance set from them.
+//!
+//! A namespace whose watch has failed contributes no Pods. Its error is sent along with the sets,
+//! so that the registry keeps that namespace's instances instead of treating them as deleted.
 
 mod findings;
 
@@ -12,17 +15,17 @@ use trimtab_proto::v1::SourceInstance;
 use crate::pod::{PodRef, PodSummary, RunningPod, Warning};
 use crate::service::Service;
 
-/// The instances of one service, the oldest first.
+/// A service's instances, oldest first.
 pub(crate) type Set = Arc<[Member]>;
 
-/// The sets, or why no namespace is known.
+/// The current instance sets, or the reason they can't be built.
 pub(crate) type Sets = Result<Snapshot, String>;
 
 #[derive(Debug)]
 pub(crate) struct Snapshot {
-    /// The set of each service, from the namespaces without a problem.
+    /// Instance sets by service, covering only readable namespaces.
     pub(crate) services: BTreeMap<String, Set>,
-    /// Each namespace, with its problem or an empty text.
+    /// Each namespace's watch error, or an empty string if it's healthy.
     pub(crate) namespaces: BTreeMap<String, String>,
 }
 
@@ -34,25 +37,25 @@ pub(crate) struct Member {
     pub(crate) instance: SourceInstance,
 }
 
-/// What the watch of one namespace reports.
+/// An update from a namespace's watch.
 #[derive(Debug)]
 pub(crate) enum Update {
-    /// All Pods.
+    /// The complete Pod list.
     Listed(Vec<PodSummary>),
     Changed(Box<PodSummary>),
     /// The Pod with this name was deleted.
     Deleted(String),
-    /// The Pods are not known until the next list.
+    /// The watch failed, leaving the Pods unknown until the next list.
     Failed(String),
-    /// All Kubernetes Services.
+    /// The complete list of Kubernetes Services.
     Services(Vec<Service>),
 }
 
-/// The labelled Pods of the watched namespaces.
+/// The labeled Pods in all watched namespaces.
 #[derive(Debug)]
 pub(crate) struct Inventory {
     namespaces: BTreeMap<String, Namespace>,
-    /// Whether each template of a Rollout is a group.
+    /// Whether to group an Argo Rollout's Pods by template hash.
     pub(crate) groups_by_template: bool,
     /// The last result of [`Inventory::sets`].
     sets: BTreeMap<String, Set>,
@@ -60,10 +63,11 @@ pub(crate) struct Inventory {
 
 #[derive(Debug, Default)]
 struct Namespace {
-    /// The labelled Pods, by name.
+    /// Labeled Pods by name.
     pods: BTreeMap<String, PodSummary>,
     services: Vec<Service>,
-    /// Why the Pods are not known, or an empty text. It is `None` until the first list has ended.
+    /// The watch error, or an empty string if it's healthy. `None` until the first list succeeds or
+    /// fails.
     problem: Option<String>,
 }
 
@@ -125,25 +129,26 @@ impl Inventory {
             .flat_map(|namespace| namespace.pods.values())
     }
 
-    /// The Nodes that have instances.
+    /// Returns the Nodes that host instances.
     pub(crate) fn nodes(&self) -> BTreeSet<String> {
         self.pods()
             .filter_map(|pod| pod.running.as_ref()?.node.clone())
             .collect()
     }
 
-    /// Returns the reason why no sets can be built, if there is one. At the start, all namespaces
-    /// must have answered. The oldest Pod claims a service for its namespace, and that Pod may be
-    /// in a namespace that is not listed yet.
+    /// Returns the reason that instance sets can't be built, if any.
+    ///
+    /// On startup, every namespace's first list must succeed or fail. A service is claimed by the
+    /// namespace with its oldest Pod, which could be one that hasn't been listed yet.
     pub(crate) fn problem(&self) -> Option<String> {
         for (name, namespace) in &self.namespaces {
             if namespace.problem.is_none() {
-                return Some(format!("the Pods of namespace {name} are not listed yet"));
+                return Some(format!("waiting for the initial Pod list in namespace {name}"));
             }
         }
 
-        // One namespace that can be read is enough. Its problem is the empty text, which sorts
-        // first. So the minimum is a real problem only if all namespaces have one.
+        // One readable namespace is enough. A healthy namespace's empty string sorts first, so the
+        // minimum is only nonempty if every namespace has failed.
         let problems = self
             .namespaces
             .values()
@@ -168,8 +173,10 @@ impl Inventory {
         settings_warnings.chain(routing_warnings)
     }
 
-    /// Builds the sets. A set that has not changed since the last call is the same allocation.
-    /// `node_zone` returns `None` for a Node that was not read yet.
+    /// Builds each service's instance set.
+    ///
+    /// Unchanged sets reuse their previous `Arc`, so they can be compared by pointer. `node_zone`
+    /// returns `None` for Nodes that haven't been looked up yet.
     pub(crate) fn sets<'z>(
         &mut self,
         node_zone: impl Fn(&str) -> Option<&'z str>,
@@ -189,13 +196,14 @@ impl Inventory {
             .values()
             .flat_map(|namespace| findings::bypasses(&namespace.running(), &namespace.services))
             .collect();
-        // The sort is stable, so Pods of the same second have the same order in each process.
+        // A stable sort makes every controller agree on the order of Pods created in the same
+        // second.
         running.sort_by_key(|(_, running)| running.created);
 
         let mut services = BTreeMap::<&str, Vec<Member>>::new();
         for (pod, running) in running {
-            // The zone is `None` while the Pod's Node is not read yet. The registry must then keep
-            // the attributes that it has, or the instance would lose its zone.
+            // Until the Node has been looked up, tell the registry to keep the instance's existing
+            // attributes so that it doesn't lose its zone.
             let zone = running.node.as_deref().map_or(Some(""), &node_zone);
             let mut instance = running.instance(zone.unwrap_or_default(), now);
             instance.keep_attributes |= zone.is_none();
@@ -275,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn pod_on_a_node_that_was_not_read_keeps_its_zone() {
+    fn pod_keeps_its_zone_until_node_lookup_completes() {
         let mut inventory = Inventory::new(["a".to_owned()]);
         inventory.apply("a", Update::Listed(vec![summary("a", "x", 0)]));
         let waiting = inventory.sets(|_| None, time(0)).unwrap();

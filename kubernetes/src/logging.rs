@@ -1,4 +1,4 @@
-//! Writes log lines to stderr.
+//! Logging setup.
 
 use std::io::{self, IsTerminal};
 
@@ -8,13 +8,12 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt};
 
-/// The `kube` crates log each failed attempt. The sync logs each problem once.
+/// Silences `kube`, which logs every failed attempt. The controller logs each problem once instead.
 const LIBRARY_DIRECTIVES: &str = "kube=off,h2=error";
 
-/// The filter if TRIMTAB_LOG is not set.
+/// The filter used when `TRIMTAB_LOG` is unset.
 const DEFAULT_DIRECTIVES: &str = "warn,trimtab_kubernetes=info,trimtab_tls=info";
 
-/// The form of log lines.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum LogFormat {
     Text,
@@ -23,13 +22,13 @@ pub(crate) enum LogFormat {
 
 /// An invalid value of `TRIMTAB_LOG`.
 #[derive(Debug, thiserror::Error)]
-#[error("TRIMTAB_LOG is {directives:?}: {source}")]
+#[error("invalid TRIMTAB_LOG {directives:?}: {source}")]
 pub(crate) struct InvalidFilter {
     directives: String,
     source: ParseError,
 }
 
-/// Starts to write the log lines that TRIMTAB_LOG selects.
+/// Installs a subscriber that logs to stderr, filtered by `TRIMTAB_LOG`.
 pub(crate) fn start(format: LogFormat) -> Result<(), InvalidFilter> {
     let from_env = std::env::var("TRIMTAB_LOG").unwrap_or_default();
     let directives = if from_env.is_empty() {

@@ -1,15 +1,18 @@
-//! The sync: registers the Pods of a Kubernetes cluster as the instances of one source.
+//! The sync controller, which registers a Kubernetes cluster's Pods as Trimtab instances.
 //!
 //! ```text
 //! apiserver::watch ─► pod ─► inventory ─► session ─► registry
-//!                              │ warnings    │ gates, refusals
+//!                              │ warnings    │ gates, rejections
 //!                              └─────────────┴─► apiserver::writes
 //! ```
 //!
-//! `argo` also reads the inventory. It makes the routes follow the Rollouts of Argo.
+//! The controller sends each service's complete instance set to the registry's leader. It opens a
+//! Pod's readiness gate only after the instance has been committed as ready, and never removes
+//! instances from a namespace that it can't read. `argo` also reads the inventory, to keep routes
+//! in step with Argo Rollouts.
 //!
-//! `pod`, `inventory`, `session` and `route_cache` do no I/O. The other modules run as separate tasks and
-//! share only their newest values. So a slow apiserver delays no heartbeat.
+//! `pod`, `inventory`, `session` and `route_cache` perform no I/O. The other modules run as
+//! separate tasks connected by watch channels, so a slow API server never delays heartbeats.
 
 mod apiserver;
 mod argo;
@@ -55,13 +58,13 @@ fn start() -> Result<(), Box<dyn Error>> {
     let args = Args::from_arg_matches(&matches)?;
     logging::start(args.log_format)?;
 
-    // One thread can parse a long list of Pods while the other sends heartbeats.
+    // Use two threads so that parsing a large Pod list can't delay heartbeats.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()?;
     let result = runtime.block_on(run(args));
-    // A DNS lookup that hangs must not delay the exit.
+    // Don't let a hung DNS lookup delay exit.
     runtime.shutdown_background();
     result
 }
@@ -109,10 +112,10 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
 
     tokio::select! {
         () = shutdown => {
-            tracing::info!("stopping; the instances stay registered");
+            tracing::info!("shutting down; instances remain registered");
             Ok(())
         }
-        error = probe => Err(format!("cannot listen on --health-probe-address: {error}").into()),
-        ended = tasks.join_next() => Err(format!("a task of the sync ended: {ended:?}").into()),
+        error = probe => Err(format!("failed to listen on --health-probe-address: {error}").into()),
+        ended = tasks.join_next() => Err(format!("background task exited unexpectedly: {ended:?}").into()),
     }
 }

@@ -1,4 +1,7 @@
-//! Converts a Pod to an instance, or to the reason why it is none.
+//! Converts Pods to instances, with warnings for any that are misconfigured.
+//!
+//! `object` deserializes a Pod, `settings` validates its labels and annotations, and `health`
+//! derives the instance's status.
 
 pub(crate) mod health;
 pub(crate) mod object;
@@ -18,23 +21,22 @@ use crate::pod::health::{Health, READINESS_GATE};
 use crate::pod::object::{Container, Pod};
 use crate::pod::settings::Settings;
 
-/// The maximum length of the name of a Pod or a workload, and of an instance id.
+/// Maximum length of a Pod name, workload name or instance ID.
 const NAME_BYTES_MAX: usize = 253;
 
-/// The number of characters of the UID in an instance id.
+/// How many characters of the Pod's UID to include in its instance ID.
 const UID_CHARACTERS: usize = 8;
 
 const ROLLOUT_LABEL: &str = "rollouts-pod-template-hash";
 
-/// The labels with the hash of the template: that of a Rollout, that of a Deployment, and that of a
-/// StatefulSet or DaemonSet.
+/// Template hash labels set by Rollouts, Deployments, and StatefulSets or DaemonSets, respectively.
 const TEMPLATE_LABELS: [&str; 3] = [
     ROLLOUT_LABEL,
     "pod-template-hash",
     "controller-revision-hash",
 ];
 
-/// Identifies a Pod. A later Pod can have the same name.
+/// Identifies a Pod. Includes the UID because names can be reused.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct PodRef {
     pub(crate) namespace: String,
@@ -45,35 +47,35 @@ pub(crate) struct PodRef {
 /// The contents of a Warning Event.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Warning {
-    /// One word. A Pod gets one Event for each reason.
+    /// A single CamelCase word. Each Pod has at most one Event per reason.
     pub(crate) reason: &'static str,
     pub(crate) message: String,
 }
 
-/// The part of a Pod that the sync keeps.
+/// The state that the sync controller keeps for each Pod.
 #[derive(Debug)]
 pub(crate) struct PodSummary {
     pub(crate) pod: PodRef,
     pub(crate) warnings: Vec<Warning>,
-    /// The instance of the Pod. `None` if the Pod has no address, has ended, names no valid
-    /// service, or belongs to a Job.
+    /// The Pod's instance. `None` if the Pod has no IP, has terminated, lacks a valid service label
+    /// or belongs to a Job.
     pub(crate) running: Option<RunningPod>,
 }
 
-/// A Pod that is an instance.
+/// A Pod that qualifies as an instance.
 #[derive(Debug)]
 pub(crate) struct RunningPod {
     pub(crate) service: String,
     pub(crate) created: Option<Timestamp>,
     pub(crate) node: Option<String>,
     pub(crate) labels: BTreeMap<String, String>,
-    /// The port for callers. It is 0 if the settings of the Pod are invalid.
+    /// The port that callers connect to, or 0 if the Pod's settings are invalid.
     pub(crate) port: u16,
     pub(crate) port_name: Option<String>,
-    /// Whether the Pod has the gate [`READINESS_GATE`], and the gate is not open.
+    /// Whether the Pod is still waiting on [`READINESS_GATE`].
     pub(crate) is_gate_closed: bool,
     health: Health,
-    /// The instance without its zone and status, which can change without an update of the Pod.
+    /// The instance, excluding its zone and status because they can change without a Pod update.
     instance: SourceInstance,
 }
 
@@ -164,8 +166,7 @@ impl RunningPod {
         })
     }
 
-    /// If the Pod belongs to a Rollout and has no group label, makes the hash of its template its
-    /// group.
+    /// Uses the template hash as the group if the Pod belongs to a Rollout and has no group label.
     pub(crate) fn group_by_template(&mut self) {
         if let (Some(hash), Some(instance)) =
             (self.labels.get(ROLLOUT_LABEL), &mut self.instance.instance)
@@ -182,7 +183,7 @@ impl RunningPod {
             .map_or("", |instance| &instance.group)
     }
 
-    /// The workload of the Pod, and the hash of its template.
+    /// Returns the Pod's workload and template hash.
     pub(crate) fn template(&self) -> Option<(&str, &str)> {
         let hash = self
             .instance
@@ -193,7 +194,7 @@ impl RunningPod {
         Some((&self.instance.workload, hash))
     }
 
-    /// The instance, in the zone of its Node.
+    /// Returns the instance with its zone and current status filled in.
     pub(crate) fn instance(&self, zone: &str, now: Timestamp) -> SourceInstance {
         let mut complete = self.instance.clone();
         if let Some(instance) = &mut complete.instance {
@@ -204,8 +205,8 @@ impl RunningPod {
     }
 }
 
-/// Why a container waits, and why it has ended last. Reasons that each start or exit has are left
-/// out.
+/// Describes the first failing container, such as `CrashLoopBackOff after OOMKilled`. Ignores
+/// routine startup and exit reasons.
 fn container_error(pod: &Pod) -> Option<String> {
     const ROUTINE_REASONS: [&str; 5] = [
         "",
@@ -236,7 +237,7 @@ fn container_error(pod: &Pod) -> Option<String> {
     })
 }
 
-/// The last end of any container of the Pod.
+/// Returns the Pod's most recent container exit.
 fn last_exit(pod: &Pod) -> Option<ProcessExit> {
     let containers = pod.status.container_statuses.iter();
     let terminations =
@@ -250,21 +251,20 @@ fn last_exit(pod: &Pod) -> Option<ProcessExit> {
     })
 }
 
-/// The id of a Pod's instance: the name of the Pod and the start of its UID. The name alone is not
-/// unique, because a StatefulSet reuses names.
+/// Builds an instance ID from the Pod's name and a UID prefix. The name alone isn't unique, because
+/// StatefulSets reuse names.
 fn instance_id(pod: &PodRef) -> String {
     let name = pod.name.chars().take(NAME_BYTES_MAX - UID_CHARACTERS - 1);
     let uid = pod.uid.chars().filter(char::is_ascii_alphanumeric);
     name.chain(['-']).chain(uid.take(UID_CHARACTERS)).collect()
 }
 
-/// The controller of the Pod, as `kubectl` names it.
+/// Returns the workload that owns the Pod, in kubectl's `kind/name` format.
 fn workload(pod: &Pod) -> Option<String> {
     let mut owners = pod.owner_references().iter();
     let owner = owners.find(|owner| owner.controller == Some(true))?;
 
-    // A Rollout or a Deployment owns its Pods through a ReplicaSet. The name of the ReplicaSet is
-    // the name of that parent, a dash and the hash of the template.
+    // Rollouts and Deployments own their Pods through a ReplicaSet named `<parent>-<hash>`.
     let parents = [
         ("rollout", ROLLOUT_LABEL),
         ("deployment", "pod-template-hash"),
@@ -278,8 +278,8 @@ fn workload(pod: &Pod) -> Option<String> {
         _ => (owner.kind.to_ascii_lowercase(), owner.name.as_str()),
     };
 
-    // The apiserver accepts any text as the name of an owner, and operators copy the result into a
-    // shell. So a name with other characters is left out.
+    // The API server doesn't validate owner names, and operators paste this value into a shell, so
+    // reject unsafe characters.
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-".contains(&byte);
     let is_valid = name.len() <= NAME_BYTES_MAX && name.bytes().all(is_plain);
     (is_valid && settings::is_name(&kind)).then(|| format!("{kind}/{name}"))
@@ -288,21 +288,21 @@ fn workload(pod: &Pod) -> Option<String> {
 fn owned_by_job() -> Warning {
     Warning {
         reason: "OwnedByJob",
-        message: "Not registered: the Pod of a Job serves no calls. Remove its label \
-                  trimtab/service"
+        message: "Not registered: Job Pods do not serve traffic. Remove the trimtab/service label"
             .to_owned(),
     }
 }
 
-/// What the Pod lacks for a rolling update without failed calls.
+/// Returns warnings for missing settings that can cause failed requests during a rolling update.
 fn spec_warnings(pod: &Pod) -> Vec<Warning> {
     let mut warnings = Vec::new();
     if !health::has_gate(pod) {
         warnings.push(Warning {
             reason: "NoReadinessGate",
             message: format!(
-                "A rolling update can stop the old Pods before Trimtab knows the new ones. Add to \
-                 the Pod's spec: readinessGates: [{{conditionType: {READINESS_GATE}}}]"
+                "No readiness gate, so a rolling update can stop old Pods before the new ones \
+                 are registered. Add to the Pod spec: readinessGates: [{{conditionType: \
+                 {READINESS_GATE}}}]"
             ),
         });
     }
@@ -311,8 +311,8 @@ fn spec_warnings(pod: &Pod) -> Vec<Warning> {
     if !pod.spec.containers.iter().any(has_pre_stop) {
         warnings.push(Warning {
             reason: "NoPreStopHook",
-            message: "Calls can fail when this Pod stops, because callers need a moment to leave \
-                      it. Add to the container: lifecycle: {preStop: {sleep: {seconds: 5}}}"
+            message: "No preStop hook, so this Pod can stop while callers are still sending it \
+                 requests. Add to the container: lifecycle: {preStop: {sleep: {seconds: 5}}}"
                 .to_owned(),
         });
     }

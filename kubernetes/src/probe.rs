@@ -1,7 +1,7 @@
-//! The port for a TCP readiness probe. It opens when the registry has accepted this process.
+//! A TCP readiness probe that passes once the registry has accepted this controller.
 //!
-//! So a wrong name or certificate stops an upgrade. It stays open, because an outage of the
-//! registry must not block the drain of a node.
+//! Waiting for the registry halts an upgrade that has the wrong source name or certificate. The
+//! port then stays open, so that a registry outage can't block a node drain.
 
 use std::future::pending;
 use std::io;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
-/// Returns only if the port cannot be opened.
+/// Serves the probe. Only returns if binding the port fails.
 pub(crate) async fn serve(address: Option<SocketAddr>, accepted: Arc<Notify>) -> io::Error {
     let Some(address) = address else {
         return pending().await;

@@ -1,4 +1,4 @@
-//! Keeps a `Sources.Sync` stream open to the leader of the registry.
+//! Maintains a `Sources.Sync` stream to the registry's leader.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -22,16 +22,16 @@ use crate::pod::Warning;
 use crate::route_cache::RouteCache;
 use crate::session::{Outcome, Session, UnexpectedResponse};
 
-/// A replica that sends nothing for this time is left.
+/// How long to wait for a response before failing over.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The minimum time between the starts of two searches for the leader.
+/// Minimum interval between attempts to find the leader.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The minimum time between two log lines about a registry that is away.
+/// Minimum interval between warnings while the registry is unavailable.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The registry, as the sync sees it.
+/// The sync controller's registry client.
 #[derive(Debug)]
 pub(crate) struct Registry {
     replicas: Replicas,
@@ -40,28 +40,27 @@ pub(crate) struct Registry {
     route_cache: RouteCache,
     /// Notified when the leader accepts a stream.
     pub(crate) accepted: Arc<Notify>,
-    /// Whether this process is the active one of its source.
+    /// Whether this is the source's active controller.
     pub(crate) is_active: watch::Sender<bool>,
 }
 
 /// A stream that the leader has accepted.
 struct Stream {
     session: Session,
-    /// The gRPC stream. Its queue needs no limit, because the session bounds the number of
-    /// requests.
+    /// The gRPC stream. Its queue is unbounded, but the session limits in-flight requests.
     sync: SyncStream,
-    /// The response that `Stream::open` waited for, until the session has received it.
+    /// The first response, buffered by `Stream::open` until the session handles it.
     first: Option<Response>,
 }
 
-/// The writes that follow from the responses on the current stream, by service.
+/// API server writes triggered by the current stream's responses, keyed by service.
 struct Writes {
     gates: watch::Sender<DesiredWrites>,
     rejections: watch::Sender<DesiredWrites>,
 }
 
 impl Registry {
-    /// Reads the endpoints and the certificate. It opens no connection yet.
+    /// Parses the endpoints and loads the certificate, without connecting.
     pub(crate) fn new(args: &Args) -> Result<Self, Box<dyn Error>> {
         let load = |directory| Credentials::load(directory, GRACE_MAX);
         let mut registry = Self {
@@ -83,14 +82,15 @@ impl Registry {
         AdminClient::new(self.replicas.clone())
     }
 
-    /// Replaces all connections, because each keeps the certificate that it began with.
+    /// Replaces all connections so that they pick up the current certificate.
     fn reload_certificate(&mut self) {
         if let Some(credentials) = &self.credentials {
             self.replicas = self.replicas.clone().with_tls(credentials);
         }
     }
 
-    /// Sends `sets`, and publishes the gates to open and the refusals to report. Never returns.
+    /// Streams `sets` to the registry, and publishes the resulting gate updates and rejections.
+    /// Never returns.
     pub(crate) async fn sync(
         mut self,
         mut sets: watch::Receiver<Sets>,
@@ -111,7 +111,7 @@ impl Registry {
                     self.accepted.notify_one();
 
                     let reason = self.exchange(stream, &mut sets, &writes).await;
-                    tracing::warn!("the stream to the registry ended: {reason}");
+                    tracing::warn!("disconnected from the registry: {reason}");
                     self.is_active.send_replace(false);
                     writes.clear();
                     self.replicas.fail_over(connection);
@@ -119,7 +119,7 @@ impl Registry {
                 Err(error) => {
                     if logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
                         logged = Some(Instant::now());
-                        tracing::warn!("no stream to the registry, trying again: {error}");
+                        tracing::warn!("failed to connect to the registry, retrying: {error}");
                     }
                     if matches!(error, trimtab_client::Error::PermissionDenied(_)) {
                         self.reload_certificate();
@@ -131,7 +131,7 @@ impl Registry {
         }
     }
 
-    /// Sends requests and handles responses until the stream ends. Returns the reason why it ended.
+    /// Drives the stream until it ends, and returns the reason.
     async fn exchange(
         &mut self,
         mut stream: Stream,
@@ -151,7 +151,7 @@ impl Registry {
                         }
                         writes.apply(outcome);
                     }
-                    Err(UnexpectedResponse) => return "a response fits no request".to_owned(),
+                    Err(UnexpectedResponse) => return "unexpected response".to_owned(),
                 }
             }
 
@@ -165,8 +165,8 @@ impl Registry {
 
             let heartbeat = stream.session.heartbeat_due().unwrap_or(now);
             tokio::select! {
-                // The timeout is checked first. After a pause of this process, the responses that
-                // wait are out of date, and must not be acted on.
+                // Check the timeout first. If this process was suspended, any buffered responses
+                // are too stale to act on.
                 biased;
                 () = sleep_until((last_response_at + RESPONSE_TIMEOUT).into()) => {
                     return format!("no response for {RESPONSE_TIMEOUT:?}");
@@ -183,14 +183,15 @@ impl Registry {
 }
 
 impl Stream {
-    /// Waits for the first response, because only that shows that the replica is the leader.
+    /// Opens a stream and waits for the first response, which proves that the replica is the
+    /// leader.
     async fn open(
         channel: ReplicaChannel,
         open: SyncOpen,
         sets: watch::Receiver<Sets>,
     ) -> Result<tonic::Response<Self>, Status> {
         let mut session = Session::default();
-        // A new session is not active, so this is only a heartbeat.
+        // A new session starts on standby, so this only produces a heartbeat.
         let requests = session.requests(&sets.borrow(), &RouteCache::default(), Instant::now());
 
         let mut sync = SyncStream::open(channel, open, requests).await?;
@@ -207,9 +208,9 @@ impl Writes {
     fn apply(&self, outcome: Outcome) {
         match outcome {
             Outcome::Nothing => {}
-            Outcome::Active(true) => tracing::info!("active: this process sends the instances"),
+            Outcome::Active(true) => tracing::info!("active: syncing instances to the registry"),
             Outcome::Active(false) => {
-                tracing::info!("standby: this process waits until the registry activates it");
+                tracing::info!("standby: waiting for the registry to activate this controller");
                 self.clear();
             }
             Outcome::Committed {
@@ -233,8 +234,8 @@ impl Writes {
         }
     }
 
-    /// Drops the writes of services that have no Pods any more. Such a service gets no more
-    /// responses that could replace its writes.
+    /// Drops the writes for services that no longer have Pods, since no further response will
+    /// replace them.
     fn retain_services(&self, sets: &Sets) {
         if let Ok(sets) = sets {
             self.retain(|service| sets.services.contains_key(service));
@@ -271,7 +272,7 @@ fn replace_writes(
     });
 }
 
-/// The name of the host. In a Pod, this is the name of the Pod.
+/// Returns the hostname, which in Kubernetes is the Pod name.
 fn host_name() -> String {
     let name =
         std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/proc/sys/kernel/hostname"));

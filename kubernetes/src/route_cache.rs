@@ -1,23 +1,23 @@
-//! The routes that the sync returns to a registry that lost its data.
+//! Caches routes so that the sync controller can restore them if the registry loses its data.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use trimtab_proto::v1::KnownService;
 
-/// What is known of a lost cluster counts for this time after the first contact with the new one.
-/// Otherwise a standby could restore an old route days later, for example after `trimtab forget`.
+/// How long after first contact with a new cluster the old cluster's routes are still reported.
+/// Without this limit, a standby could restore a route days later, even after `trimtab forget`.
 const REPORT_WINDOW: Duration = Duration::from_secs(600);
 
-/// What the registry has said about each service.
+/// The last known route for each service.
 #[derive(Debug, Default)]
 pub(crate) struct RouteCache {
-    /// The id of the current cluster, and the first contact with it.
+    /// The current cluster's ID and when it was first seen.
     cluster: Option<(u64, Instant)>,
-    /// The routes from the current cluster, by service.
+    /// Routes from the current cluster, by service.
     current: HashMap<String, CachedRoute>,
-    /// The routes from earlier clusters, until they are reported. The current cluster can send a
-    /// route before that: one from its backup, or a guess.
+    /// Unreported routes from earlier clusters. They're kept separately so that they aren't
+    /// overwritten by a route that the new cluster guessed or restored from a backup.
     lost: HashMap<String, CachedRoute>,
 }
 
@@ -28,7 +28,8 @@ struct CachedRoute {
 }
 
 impl RouteCache {
-    /// Records which cluster answers.
+    /// Records the connected cluster's ID. If it changed, the cached routes become due for
+    /// reporting.
     pub(crate) fn set_cluster(&mut self, cluster: u64, now: Instant) {
         if !self.is_reporting(now) {
             self.lost.clear();
@@ -48,7 +49,7 @@ impl RouteCache {
             .insert(service, CachedRoute { message, received });
     }
 
-    /// What the current cluster must learn from a lost one.
+    /// Returns the service's route from a lost cluster, if it still needs to be reported.
     pub(crate) fn report(&self, service: &str, now: Instant) -> Option<KnownService> {
         if !self.is_reporting(now) {
             return None;
@@ -60,8 +61,9 @@ impl RouteCache {
         Some(message)
     }
 
-    /// Records that the current cluster has accepted the report. It stays stored until that cluster
-    /// sends its own route, because the cluster may lose its data before that.
+    /// Records that the current cluster accepted the reported route.
+    ///
+    /// The route stays cached until the cluster sends its own, in case it loses its data again.
     pub(crate) fn mark_reported(&mut self, service: &str) {
         if let Some((service, stored)) = self.lost.remove_entry(service) {
             self.current.entry(service).or_insert(stored);
@@ -92,7 +94,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// The cluster and the revision of the route that `cluster` gets.
+    /// Returns the cluster ID and revision of the route reported to `cluster`.
     fn report_to(cache: &mut RouteCache, cluster: u64, now: Instant) -> Option<(u64, u64)> {
         cache.set_cluster(cluster, now);
         let route = cache.report("catalog", now)?.route?;
@@ -100,7 +102,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn only_another_cluster_gets_the_newest_route_with_its_age() {
+    fn latest_route_is_reported_only_to_a_new_cluster() {
         let (mut cache, now) = (RouteCache::default(), Instant::now());
         cache.store(known_service(1, 5), now);
         cache.store(known_service(1, 7), now);
@@ -112,7 +114,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn route_of_a_backup_does_not_replace_a_route_that_is_not_reported_yet() {
+    fn restored_route_does_not_overwrite_unreported_route() {
         let (mut cache, now) = (RouteCache::default(), Instant::now());
         cache.store(known_service(1, 7), now);
         cache.store(known_service(2, 3), now);

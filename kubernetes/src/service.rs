@@ -1,6 +1,6 @@
-//! The fields of a Kubernetes Service that say which Pods get its calls.
+//! The Kubernetes Service fields that determine which Pods receive its traffic.
 //!
-//! As for Pods, other fields are not parsed. So no Service can fail the list of its namespace.
+//! As with Pods, other fields are skipped so that one unparsable Service can't fail the whole list.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::pod::RunningPod;
 
-/// With the value `true`, the Service causes no Event and no alarm.
+/// Annotation that suppresses a Service's bypass Event and alarm when set to `true`.
 const ALLOW_BYPASS: &str = "trimtab/allow-bypass";
 
 #[derive(Debug, Default, Deserialize)]
@@ -45,8 +45,8 @@ impl Service {
         &self.metadata.name
     }
 
-    /// Whether the Service sends calls to the registered port of a Pod of its namespace, and has no
-    /// annotation that says that this is intended.
+    /// Returns whether the Service targets `pod`'s registered port and isn't annotated to allow
+    /// bypass. The Pod must be in the Service's namespace.
     pub(crate) fn reaches(&self, pod: &RunningPod) -> bool {
         let Spec { selector, ports } = &self.spec;
         let is_registered = |port: &ServicePort| match &port.target_port {

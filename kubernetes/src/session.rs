@@ -1,4 +1,7 @@
-//! The protocol of one `Sources.Sync` stream: what to send, and what each response means.
+//! The client-side state machine for a `Sources.Sync` stream.
+//!
+//! Every session sends heartbeats, but only the active one sends instance sets. Responses arrive in
+//! request order, interleaved with unsolicited route updates for the route cache.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,16 +19,16 @@ use crate::route_cache::RouteCache;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time after which a set with refused instances is sent again. It is short, because an
-/// operator can allow these instances at any time.
+/// How often to resend a set with rejected instances. This is short because an operator may allow
+/// them at any moment.
 const REJECTED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The time after which an unchanged set is sent again. That restores instances that an operator
-/// has removed while the source runs.
+/// How often to resend an unchanged set, which restores any instances that an operator removed
+/// while the source was running.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// No set is sent while this many requests have no response, because the next heartbeat would have
-/// to wait behind all of them.
+/// Sets are held back while this many requests are in flight, so that heartbeats don't get stuck
+/// behind a long queue.
 const IN_FLIGHT_MAX: usize = 8;
 
 const PROBLEM_BYTES_MAX: usize = 512;
@@ -34,11 +37,11 @@ const PROBLEM_BYTES_MAX: usize = 512;
 #[derive(Debug, Default)]
 pub(crate) struct Session {
     state: SyncState,
-    /// The requests without a response, the oldest first.
+    /// Requests awaiting a response, oldest first.
     in_flight: VecDeque<InFlight>,
     /// The last heartbeat, and when it was sent.
     heartbeat: Option<(SyncHeartbeat, Instant)>,
-    /// The last set of each service since the stream became active.
+    /// The last set sent for each service since the stream became active.
     sets: HashMap<String, Sent<Set>>,
     services: Option<Sent<Vec<String>>>,
 }
@@ -59,33 +62,33 @@ enum InFlight {
     },
 }
 
-/// What a response means for the Pods.
+/// The result of handling a response.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Outcome {
     Nothing,
-    /// Whether the stream is active from now on.
+    /// The stream is now active (`true`) or on standby (`false`).
     Active(bool),
     Committed {
         service: String,
-        /// The Pods whose gates may open.
+        /// Pods whose readiness gates can now be opened.
         gates: Vec<PodRef>,
-        /// The Pods that the registry has refused, each with its reason.
+        /// Pods that the registry rejected, with the reasons.
         rejected: Vec<(PodRef, String)>,
     },
 }
 
-/// A response that does not fit the oldest request.
+/// A response that doesn't match the oldest in-flight request.
 #[derive(Debug, PartialEq)]
 pub(crate) struct UnexpectedResponse;
 
 impl Session {
-    /// When [`Session::requests`] has the next heartbeat.
+    /// Returns when [`Session::requests`] will next produce a heartbeat.
     pub(crate) fn heartbeat_due(&self) -> Option<Instant> {
         let (_, sent) = self.heartbeat.as_ref()?;
         Some(*sent + HEARTBEAT_INTERVAL)
     }
 
-    /// Returns the requests that are due, and counts them as sent.
+    /// Returns the requests that are due and marks them as sent.
     pub(crate) fn requests(
         &mut self,
         sets: &Sets,
@@ -120,15 +123,15 @@ impl Session {
                 .collect(),
         };
 
-        // The last heartbeat tells the registry which instances a set may remove. So a changed
-        // heartbeat is sent at once, before any further set.
+        // The registry uses the last heartbeat to decide which instances a set may remove, so a
+        // changed heartbeat must go out before any more sets.
         let has_changed = self
             .heartbeat
             .as_ref()
             .is_none_or(|(last, _)| *last != heartbeat);
         if has_changed {
-            // All sets are sent again, because an unchanged set may now remove the instances of a
-            // namespace that can be read again.
+            // Resend everything. If a namespace has become readable again, even an unchanged set
+            // may now remove instances from it.
             self.sets.clear();
             self.services = None;
         } else if self.heartbeat_due().is_some_and(|due| now < due) {
@@ -140,8 +143,8 @@ impl Session {
         Some(Request::Heartbeat(heartbeat))
     }
 
-    /// Returns the sets to send now, as many as may be in flight. Changed sets come before
-    /// repetitions. Within each kind, the set whose repetition is due first comes first.
+    /// Returns the sets to send now, up to the in-flight limit. Changed sets take priority over
+    /// resends, and ties go to the earliest `resend_at`.
     fn due_sets<'a>(
         &self,
         sets: &'a BTreeMap<String, Set>,
@@ -191,8 +194,8 @@ impl Session {
         })
     }
 
-    /// Returns the list of services, if it is due. With this list, the registry removes the
-    /// instances of a service that has no Pod any more.
+    /// Returns the service list if it's due. The registry uses it to remove instances from services
+    /// that no longer have any Pods.
     fn next_services(&mut self, sets: &BTreeMap<String, Set>, now: Instant) -> Option<Request> {
         let last = self.services.as_ref();
         let is_same = last.is_some_and(|last| now < last.resend_at && sets.keys().eq(&last.value));
@@ -240,16 +243,15 @@ impl Session {
             return Outcome::Nothing;
         }
 
-        // Another process may send other sets while this one is not active. So what was sent is
-        // forgotten, and all sets are sent again.
+        // Another controller may send different sets while this one is on standby, so resend
+        // everything after a state change.
         self.sets.clear();
         self.services = None;
         self.state = state;
         Outcome::Active(state.active)
     }
 
-    /// Handles the registry's result for a set: finds the Pods whose gates may open, and the Pods
-    /// that were refused.
+    /// Determines from a set's result which Pods were rejected and which gates can be opened.
     fn handle_result(
         &mut self,
         set: &Set,
@@ -272,13 +274,13 @@ impl Session {
                 continue;
             };
             if let Some(reason) = reasons.remove(&instance.id) {
-                // A Pod with `keep_attributes` waits for its zone, or already has an Event about
-                // its settings.
+                // Don't warn about a Pod with `keep_attributes`: it's either waiting for its zone
+                // or already has an Event about its invalid settings.
                 if !member.instance.keep_attributes {
                     rejected.push((member.pod.clone(), reason));
                 }
             } else if member.is_gate_closed && instance.status() == InstanceStatus::Ready {
-                // The gate waits until READY is committed, because an open gate lets Kubernetes
+                // Only open the gate once READY is committed, because opening it lets Kubernetes
                 // stop an old Pod.
                 gates.push(member.pod.clone());
             }
@@ -301,7 +303,7 @@ impl Session {
     }
 }
 
-/// Cuts the text to at most [`PROBLEM_BYTES_MAX`] bytes, at a character boundary.
+/// Truncates `problem` to at most [`PROBLEM_BYTES_MAX`] bytes, on a character boundary.
 fn truncate(problem: &str) -> &str {
     let mut ends = (0..=PROBLEM_BYTES_MAX).rev();
     ends.find_map(|end| problem.get(..end)).unwrap_or(problem)

@@ -1,4 +1,5 @@
-//! Writes Events. All processes select the same names, so no Event exists twice.
+//! Records Kubernetes Events. Names are deterministic, so multiple controllers never create
+//! duplicates.
 
 use std::time::Duration;
 
@@ -9,15 +10,15 @@ use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
 use serde_json::json;
 
-/// The apiserver deletes an Event an hour after its last change.
+/// How often to rewrite an Event that still applies. Events expire an hour after their last update.
 pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Event {
     pub(crate) is_warning: bool,
-    /// One word.
+    /// A single CamelCase word.
     pub(crate) reason: &'static str,
-    /// An object has one Event for each key. A new message replaces the old one.
+    /// Deduplication key. Writing the same key to an object again replaces the Event's message.
     pub(crate) key: String,
     pub(crate) message: String,
 }
@@ -40,7 +41,7 @@ impl Event {
     }
 }
 
-/// Creates or updates an Event. Returns whether it is new.
+/// Creates or updates an Event. Returns `true` if it was created.
 pub(crate) async fn write(
     client: Client,
     object: ObjectReference,

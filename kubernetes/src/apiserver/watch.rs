@@ -1,4 +1,4 @@
-//! Watches the Pods of each namespace, and publishes the sets of instances.
+//! Watches each namespace's Pods and publishes the resulting instance sets.
 
 use std::collections::{BTreeSet, HashMap};
 use std::pin::pin;
@@ -21,18 +21,18 @@ use crate::pod::object::Pod;
 use crate::pod::settings::SERVICE;
 use crate::service::ServiceList;
 
-/// A page is in memory as a whole, and one Pod can have more than 1 MiB.
+/// Kept small because each page is buffered in memory and a single Pod can exceed 1 MiB.
 const POD_PAGE_SIZE: u32 = 100;
 
-/// The maximum number of updates that wait while the sets are built.
+/// Maximum updates queued during a rebuild.
 const UPDATES_MAX: usize = 4_096;
 
-/// The bounds of the time between two builds of the sets. Each build reads all Pods. A status or a
-/// zone can change without an update.
+/// Bounds on the interval between rebuilds. The minimum limits CPU use, since a rebuild scans every
+/// Pod. The maximum picks up status and zone changes that happen without a Pod update.
 const REBUILD_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const REBUILD_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
-/// The bounds of the pause after a failure. It doubles while failures follow each other.
+/// Exponential backoff bounds for failed watches.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(4);
 
@@ -40,7 +40,7 @@ const LIST_SERVICES_INTERVAL: Duration = Duration::from_secs(15);
 
 type Updates = mpsc::Sender<(String, Update)>;
 
-/// Keeps `sets` and `warnings` equal to the Pods. Never returns.
+/// Keeps `sets` and `warnings` up to date as Pods change. Never returns.
 pub(crate) async fn run(
     client: Client,
     mut inventory: Inventory,
@@ -101,7 +101,8 @@ fn warning_writes(inventory: &Inventory) -> DesiredWrites {
     desired
 }
 
-/// Services cause only warnings, so a late or failed list delays no Pod.
+/// Polls a namespace's Services. They're only used for warnings, so a slow or failed list never
+/// delays registration.
 async fn list_services(client: Client, namespace: String, updates: Updates) {
     let services = Request::new(format!("/api/v1/namespaces/{namespace}/services"));
     let mut has_failed = false;
@@ -116,15 +117,16 @@ async fn list_services(client: Client, namespace: String, updates: Updates) {
             }
             Err(_) if is_logged => {}
             Err(error) => {
-                tracing::warn!(%namespace, "cannot list the Services: {}", describe(&error))
+                tracing::warn!(%namespace, "failed to list Services: {}", describe(&error))
             }
         }
         sleep(LIST_SERVICES_INTERVAL).await;
     }
 }
 
-/// Watches the Pods of a namespace. It starts a new watcher after each failure. The old watcher
-/// would resume without a new list, so nothing would show that the Pods are known again.
+/// Watches a namespace's Pods, starting a new watcher after each failure.
+///
+/// The old watcher would resume without relisting, leaving no signal that it had recovered.
 async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
     let mut backoff = BACKOFF_MIN;
     let mut logged = String::new();
@@ -133,9 +135,9 @@ async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
         let pods = Api::namespaced(client.clone(), &namespace);
         let (error, was_listed) = watch_until_failure(pods, &namespace, &updates).await;
 
-        let problem = format!("cannot watch the Pods of namespace {namespace}: {error}");
+        let problem = format!("failed to watch Pods in namespace {namespace}: {error}");
         if was_listed || problem != logged {
-            tracing::warn!("{problem}; its instances stay as they are");
+            tracing::warn!("{problem}; leaving the namespace's instances unchanged");
             logged.clone_from(&problem);
         }
         let failed = (namespace.clone(), Update::Failed(problem));
@@ -149,7 +151,7 @@ async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
     }
 }
 
-/// Returns the error, and whether the list was complete before it.
+/// Runs a watcher until it fails. Returns the error and whether the initial list completed.
 async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates) -> (String, bool) {
     let config = watcher::Config::default()
         .labels(SERVICE)
@@ -176,7 +178,7 @@ async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates)
             Some(Ok(Event::Apply(pod))) => Update::Changed(Box::new(PodSummary::from_pod(&pod))),
             Some(Ok(Event::Delete(pod))) => Update::Deleted(pod.name_any()),
             Some(Err(error)) => return (describe(&error), was_listed),
-            None => return ("the watcher ended".to_owned(), was_listed),
+            None => return ("watch stream closed".to_owned(), was_listed),
         };
         let _stopping = updates.send((namespace.to_owned(), update)).await;
     }

@@ -21,14 +21,14 @@ use crate::pod::{PodRef, Warning};
 
 const CONCURRENT_WRITES_MAX: usize = 8;
 
-/// The bounds of the pause after a failed write. It doubles with each failure.
+/// Exponential backoff bounds for failed writes.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// The writes that should be done. The keys let the sender replace a part of them.
+/// Desired writes, keyed by namespace or service so that each batch can be replaced independently.
 pub(crate) type DesiredWrites = BTreeMap<String, Vec<Write>>;
 
-/// A request to the apiserver that is safe to repeat.
+/// An idempotent API server request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Write {
     OpenGate(PodRef),
@@ -42,7 +42,8 @@ enum Progress {
     Done { at: Instant },
 }
 
-/// Does each wanted write. Repeats it while it is wanted, and sooner after a failure.
+/// Performs the desired writes, retrying failures with backoff and periodically refreshing the rest
+/// for as long as they remain desired.
 pub(crate) async fn reconcile(client: Client, mut desired: watch::Receiver<DesiredWrites>) {
     let mut writes = HashMap::new();
     loop {
@@ -70,8 +71,8 @@ pub(crate) async fn reconcile(client: Client, mut desired: watch::Receiver<Desir
     }
 }
 
-/// Tries a write once. `last_backoff` is `None` for the first attempt. Only the failure of that
-/// attempt is logged, so that retries do not fill the log.
+/// Attempts a write. To avoid log spam, a failure is only logged on the first attempt, when
+/// `last_backoff` is `None`.
 async fn attempt(
     client: Client,
     write: Write,
@@ -92,9 +93,9 @@ async fn attempt(
 
     match &write {
         _ if last_backoff.is_some() => {}
-        Write::OpenGate(pod) => tracing::warn!(%pod, "cannot open the readiness gate: {error}"),
+        Write::OpenGate(pod) => tracing::warn!(%pod, "failed to open readiness gate: {error}"),
         Write::Warn(pod, Warning { message, .. }) => {
-            tracing::warn!(%pod, "cannot create the Event {message:?}: {error}");
+            tracing::warn!(%pod, "failed to create Event {message:?}: {error}");
         }
     }
 
@@ -104,7 +105,7 @@ async fn attempt(
 }
 
 async fn open_gate(client: Client, pod: &PodRef) -> kube::Result<()> {
-    // A UID cannot change, so the patch fails for a later Pod with the same name.
+    // UIDs are immutable, so including one makes the patch fail if the Pod has been recreated.
     let patch = Patch::Strategic(json!({
         "metadata": { "uid": pod.uid },
         "status": { "conditions": [{

@@ -1,4 +1,4 @@
-//! Reads the zones of Nodes, and caches them.
+//! Looks up and caches Node zones.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -13,8 +13,8 @@ use crate::apiserver::describe;
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// A new Pod waits at most this long for its zone. It is long, because a new process would
-/// otherwise remove the zones of all instances while the apiserver is slow.
+/// How long a new Pod waits for its zone. This is generous so that a controller starting against a
+/// slow API server doesn't clear every instance's zone.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const CONCURRENT_READS_MAX: usize = 32;
@@ -22,7 +22,7 @@ const CONCURRENT_READS_MAX: usize = 32;
 const REFRESH_AFTER_SUCCESS: Duration = Duration::from_secs(600);
 const REFRESH_AFTER_FAILURE: Duration = Duration::from_secs(60);
 
-/// The zones of the Nodes that have instances.
+/// A zone cache for the Nodes that host instances.
 struct Zones {
     api: Api<Node>,
     nodes: HashMap<String, Entry>,
@@ -31,12 +31,12 @@ struct Zones {
 #[derive(Default)]
 struct Entry {
     zone: String,
-    /// When the Node must be read next. `None`: at once.
+    /// When the next lookup is due, or `None` if it's due immediately.
     read_at: Option<Instant>,
 }
 
-/// Publishes the zones of the `desired` Nodes. A zone is empty if the Node has none, or if the Node
-/// could never be read.
+/// Publishes each `desired` Node's zone, which is empty if the Node has no zone label or has never
+/// been read successfully.
 pub(super) async fn run(
     client: Client,
     mut desired: watch::Receiver<BTreeSet<String>>,
@@ -63,8 +63,8 @@ pub(super) async fn run(
 }
 
 impl Zones {
-    /// Reads those of `nodes` that are due, and forgets all other Nodes. A Node that cannot be read
-    /// keeps its zone.
+    /// Refreshes any of `nodes` that are due and evicts Nodes not in the set. A failed lookup keeps
+    /// the cached zone.
     async fn read(&mut self, nodes: BTreeSet<String>) {
         let now = Instant::now();
         self.nodes.retain(|node, _| nodes.contains(node.as_str()));
@@ -73,7 +73,7 @@ impl Zones {
         for node in nodes {
             let entry = self.nodes.entry(node.clone()).or_default();
             if entry.read_at <= Some(now) {
-                // The read counts as failed until it succeeds below.
+                // Schedule a retry up front. A successful lookup overwrites it below.
                 entry.read_at = Some(now + REFRESH_AFTER_FAILURE);
                 reads.push(read_zone(self.api.clone(), node));
             }
@@ -94,13 +94,13 @@ impl Zones {
         }
 
         if missing > 0 {
-            let failure = failure.unwrap_or_else(|| format!("no success within {READ_TIMEOUT:?}"));
-            tracing::warn!(nodes = missing, "cannot read the zones of Nodes: {failure}");
+            let failure = failure.unwrap_or_else(|| format!("timed out after {READ_TIMEOUT:?}"));
+            tracing::warn!(nodes = missing, "failed to look up Node zones: {failure}");
         }
     }
 }
 
-/// Tries until the apiserver answers or refuses.
+/// Returns a Node's name and zone, retrying on every error except 403 Forbidden.
 async fn read_zone(api: Api<Node>, node: String) -> kube::Result<(String, String)> {
     let metadata = loop {
         match api.get_metadata_opt(&node).await {

@@ -1,4 +1,4 @@
-//! What the sync can do for a Rollout.
+//! Actions that the sync controller can take for a Rollout.
 
 use std::fmt;
 
@@ -7,15 +7,15 @@ use trimtab_admin::rollout::Plan;
 #[derive(Debug, PartialEq)]
 pub(super) enum Action {
     Start(Box<Plan>),
-    /// Gives all calls to the canary of the rollout with this id.
+    /// Promotes the rollout with this ID to 100% of traffic.
     Promote(u64),
-    /// Pauses the rollout with this id.
+    /// Pauses the rollout with this ID.
     Pause(u64),
-    /// Aborts the rollout with this id.
+    /// Aborts the rollout with this ID.
     RollBack(u64),
     SwitchToStable,
     TearDownStable,
-    /// Makes the Pod template with this hash the stable release of Argo.
+    /// Sets Argo's stable release to this Pod template hash.
     MakeStable(String),
     ResumeArgo,
     AbortArgo,
@@ -30,7 +30,7 @@ impl fmt::Display for Action {
             Action::RollBack(_) => "roll back",
             Action::SwitchToStable => "switch to the stable release",
             Action::TearDownStable => "tear down the old release",
-            Action::MakeStable(_) => "make the shipped release the stable one",
+            Action::MakeStable(_) => "mark the shipped release as stable",
             Action::ResumeArgo => "resume the Rollout",
             Action::AbortArgo => "abort the Rollout",
         })

@@ -1,4 +1,4 @@
-//! The Events of a Rollout: its steps, its verdict, and what a person must do (pure).
+//! Builds the Events that report a Rollout's progress, verdict and any required operator action.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use crate::argo::object::PlanError;
 use crate::argo::releases::Releases;
 use crate::argo::service_state::{ServiceState, is_live};
 
-/// The current step of the rollout of the new release, or its verdict.
+/// Returns an Event describing the new release's current step or verdict.
 pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event> {
     let (rollout, canary) = service
         .latest_rollout()
         .filter(|(_, canary)| *canary == argo.new.group)?;
     let matches_pause = argo.pause.as_ref() == Some(&rollout.reason);
-    // The verdict of an earlier attempt says nothing about a retry.
+    // Don't report an earlier attempt's verdict during a retry.
     if !(is_live(rollout) || matches_pause || argo.is_aborted || service.completed().is_some()) {
         return None;
     }
@@ -30,7 +30,8 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
     let share = Percent::from_basis_points(share.copied().unwrap_or_default());
     let commands = |verb| {
         format!(
-            "To continue: trimtab rollout {verb} {name} {canary}. To go back: trimtab rollback {name} {canary}"
+            "To continue: trimtab rollout {verb} {name} {canary}. To roll back: trimtab rollback \
+             {name} {canary}"
         )
     };
 
@@ -38,12 +39,12 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
         RolloutState::Passed | RolloutState::NotAnalyzed => return None,
         RolloutState::Starting | RolloutState::Unspecified => Event::normal(
             "Starting",
-            format!("{canary} waits for its first step. {reason}"),
+            format!("{canary} is waiting for its first step. {reason}"),
         ),
         RolloutState::Progressing => Event::normal(
             "Step",
             format!(
-                "Step {step} of {}: {canary} gets {share} of the calls",
+                "Step {step} of {}: {canary} receives {share} of traffic",
                 steps.len()
             ),
         ),
@@ -57,23 +58,24 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
         RolloutState::Held => Event::warning(
             "Held",
             format!(
-                "{canary} is held at {share}: {reason}. {}. For another plan, change the annotation, then abort and retry in Argo",
+                "{canary} is held at {share}: {reason}. {}. To change the plan, edit the \
+                 annotation, then abort and retry in Argo",
                 commands("promote")
             ),
         ),
         RolloutState::Completed if service.completed().is_none() => return None,
         RolloutState::Completed if rollout.cause() == RolloutCause::Operator => {
-            Event::warning("NotAnalyzed", format!("Not judged: {canary} was {reason}"))
+            Event::warning("NotAnalyzed", format!("Not analyzed: {canary} was {reason}"))
         }
         RolloutState::Completed => {
-            Event::normal("Completed", format!("{canary} has all calls: {reason}"))
+            Event::normal("Completed", format!("{canary} now receives 100% of traffic: {reason}"))
         }
         RolloutState::RolledBack => {
-            Event::warning("RolledBack", format!("{canary} gets no calls: {reason}"))
+            Event::warning("RolledBack", format!("{canary} no longer receives traffic: {reason}"))
         }
         RolloutState::TakenOver => Event::warning(
             "TakenOver",
-            format!("{canary} is no longer judged: {reason}"),
+            format!("Canary analysis of {canary} stopped: {reason}"),
         ),
     };
 
@@ -81,12 +83,12 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
     Some(event)
 }
 
-/// What an action has done, unless [`progress`] shows it.
+/// Returns an Event for a completed action, unless [`progress`] already covers it.
 pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> Option<Event> {
     let stable = &argo.stable.group;
     let new = &argo.new.group;
     let switched_message =
-        format!("{stable} has all calls, because it is the stable release of Argo");
+        format!("{stable} now receives 100% of traffic because it is Argo's stable release");
     let stable_was_control = before.latest_rollout().is_some_and(|(rollout, _)| {
         rollout
             .targets
@@ -97,10 +99,10 @@ pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> 
     let mut event = match (action, before.group(stable).map(|group| group.state())) {
         (Action::SwitchToStable, Some(GroupState::RolledBack)) => Event::warning(
             "NotAnalyzed",
-            format!("{switched_message}. It was rolled back before"),
+            format!("{switched_message}, even though it was previously rolled back"),
         ),
         (Action::SwitchToStable, _) if !stable_was_control => {
-            Event::warning("NotAnalyzed", format!("Not judged: {switched_message}"))
+            Event::warning("NotAnalyzed", format!("Not analyzed: {switched_message}"))
         }
         (Action::SwitchToStable | Action::RollBack(_), _) => {
             Event::normal("Switched", switched_message)
@@ -108,13 +110,13 @@ pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> 
         (Action::MakeStable(hash), _) => Event::normal(
             "Stable",
             format!(
-                "{hash} has all calls, so it replaces {stable} as the stable release. {new} will \
-                 be compared with it"
+                "{hash} receives 100% of traffic, so it replaces {stable} as the stable release \
+                 and will be the control for {new}"
             ),
         ),
         (Action::ResumeArgo, _) if before.completed().is_none() => Event::warning(
             "NotAnalyzed",
-            format!("Not judged: {new} has got all calls without a rollout"),
+            format!("Not analyzed: {new} reached 100% of traffic without a rollout"),
         ),
         _ => return None,
     };
@@ -125,8 +127,8 @@ pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> 
 
 pub(super) fn invalid_plan(error: &PlanError) -> Event {
     let message = format!(
-        "The annotation trimtab/rollout is invalid: {error}. It takes the plan flags of `trimtab \
-         rollout start`. No rollout starts until it is valid"
+        "Invalid trimtab/rollout annotation: {error}. Rollouts are blocked until it contains \
+         valid `trimtab rollout start` plan flags"
     );
     Event::warning("InvalidPlan", message)
 }
@@ -137,14 +139,16 @@ pub(super) fn stable_not_ready(argo: &Releases, ready: usize, needed: usize) -> 
     let new = &argo.new.group;
 
     let waiting_message = format!(
-        "The stable release {stable} gets all calls when {needed} of its Pods are ready. It has {ready}"
+        "Waiting to switch traffic to stable release {stable}: {ready} of {needed} required Pods \
+         are ready"
     );
     match argo.pause {
         Some(_) => Event::warning(
             "StableNotReady",
             format!(
-                "{waiting_message}. {new} is not judged until then. Repair these Pods, or revert the commit. \
-                 Only if you trust {new} without a verdict: trimtab switch {name} {new}"
+                "{waiting_message}. Fix its Pods so that {new} can be analyzed, or revert the \
+                 commit. If you trust {new} enough to skip canary analysis: trimtab switch {name} \
+                 {new}"
             ),
         ),
         None => Event::normal("Waiting", waiting_message),
@@ -155,8 +159,8 @@ pub(super) fn rolled_back_early(argo: &Releases) -> Event {
     let name = &argo.service;
     let new = &argo.new.group;
     let message = format!(
-        "{new} was rolled back by hand. Revert the commit. Or judge it: \
-         trimtab rollout start {name} {new} --retry"
+        "{new} was rolled back manually. Revert the commit, or retry the release: trimtab \
+         rollout start {name} {new} --retry"
     );
     Event::warning("ActionRequired", message)
 }
@@ -167,8 +171,8 @@ pub(super) fn action_required(argo: &Releases, reason: &str) -> Event {
     let new = &argo.new.group;
 
     let message = format!(
-        "{reason}. To finish: trimtab switch {name} {new} && trimtab teardown {name} {stable} --wait. \
-         To go back: trimtab rollback {name} {new}"
+        "{reason}. To finish: trimtab switch {name} {new} && trimtab teardown {name} {stable} \
+         --wait. To roll back: trimtab rollback {name} {new}"
     );
     Event::warning("ActionRequired", message)
 }
@@ -177,9 +181,10 @@ pub(super) fn switched_manually(argo: &Releases, service: &ServiceState, delay: 
     let new = &argo.new.group;
     let seconds = delay.as_secs();
     let message =
-        format!("{new} has all calls. The old release is torn down {seconds} s after that change");
+        format!("{new} now receives 100% of traffic. The old release will be torn down {seconds}s \
+             after the switch");
     match service.completed() {
         Some(_) => Event::normal("TeardownScheduled", message),
-        None => Event::warning("NotAnalyzed", format!("Not judged: {message}")),
+        None => Event::warning("NotAnalyzed", format!("Not analyzed: {message}")),
     }
 }

@@ -1,4 +1,4 @@
-//! Sends an action to the registry or to the apiserver.
+//! Executes actions against the registry or the API server.
 
 use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
@@ -25,8 +25,10 @@ pub(super) enum ExecuteError {
 }
 
 impl Controller {
-    /// Carries out an action. Returns `false` if the Rollout or the service has changed since it
-    /// was read. Nothing is done then, because the action may no longer be the right one.
+    /// Executes an action.
+    ///
+    /// Returns `false` without acting if the Rollout or service has changed since it was read,
+    /// because the action may no longer be appropriate.
     pub(super) async fn execute(
         &self,
         argo: &ArgoRollout,
@@ -50,13 +52,14 @@ impl Controller {
                     .await
             }
             Action::RollBack(id) => {
-                let reason = "Argo has aborted or replaced it";
+                let reason = "aborted or replaced in Argo";
                 self.update_rollout(releases, *id, RolloutAction::Abort, reason)
                     .await
             }
             Action::SwitchToStable => self.switch_to_stable(releases, state).await,
             Action::TearDownStable => self.tear_down_stable(releases, state).await,
-            // Argo's command line has no such patch, so the acceptance suite tests it with Argo.
+            // Argo's own CLI never patches this field, so the acceptance suite verifies it against
+            // a real Argo controller.
             Action::MakeStable(hash) => return self.patch(argo, json!({ "stableRS": hash })).await,
             Action::ResumeArgo => {
                 return self.patch(argo, json!({ "pauseConditions": null })).await;
@@ -71,8 +74,8 @@ impl Controller {
         }
     }
 
-    /// Whether the apiserver still has this version of the Rollout. A watch that has failed keeps
-    /// its last objects, so `argo` can be out of date.
+    /// Returns whether `argo` is still the Rollout's current version. The watch cache keeps serving
+    /// stale objects after a watch fails.
     async fn is_up_to_date(
         &self,
         argo: &ArgoRollout,
@@ -97,8 +100,8 @@ impl Controller {
             replace: false,
         };
 
-        // Two processes can both be active for a moment. Both derive the same request id from
-        // Argo's pause, so the registry starts only one rollout.
+        // Two controllers can briefly be active at once. Deriving the request ID from Argo's pause
+        // ensures that they start only one rollout.
         let mut options = change_options(releases.pause.as_deref().unwrap_or_default());
         let hash = trimtab_proto::checksum(options.reason.as_bytes());
         options.request_id = Some(format!("argo-{hash:x}"));
@@ -106,7 +109,7 @@ impl Controller {
         self.admin.start_rollout(&start, &options).await.map(drop)
     }
 
-    /// Promotes, pauses or aborts the rollout with this id.
+    /// Promotes, pauses or aborts rollout `id`.
     async fn update_rollout(
         &self,
         releases: &Releases,
@@ -125,7 +128,8 @@ impl Controller {
         self.admin.update_rollout(&update, &options).await.map(drop)
     }
 
-    /// Gives all calls to the stable release, unless the route has changed since `state` was read.
+    /// Switches all traffic to the stable release, unless the route has changed since `state` was
+    /// read.
     async fn switch_to_stable(
         &self,
         releases: &Releases,
@@ -138,7 +142,7 @@ impl Controller {
         };
         let options = ChangeOptions {
             force: true,
-            ..change_options("the stable release of Argo")
+            ..change_options("switching to Argo's stable release")
         };
         self.admin.shift(&[shift], &options).await.map(drop)
     }
@@ -158,13 +162,13 @@ impl Controller {
             ignore_alarms: false,
             expected_route_revision: Some(state.status.route_revision),
         };
-        let options = change_options("the new release has all calls");
+        let options = change_options("the new release receives all traffic");
         self.admin.teardown(&teardown, &options).await.map(drop)
     }
 
-    /// Changes the status of the Rollout, as Argo's own command line does. The patch names the
-    /// version that was read, so the apiserver refuses it if the Rollout has changed. The result
-    /// is `false` then.
+    /// Patches the Rollout's status subresource, as Argo's CLI does.
+    ///
+    /// The patch is conditional on `resourceVersion`. Returns `false` if the Rollout has changed.
     async fn patch(&self, argo: &ArgoRollout, status: Value) -> Result<bool, ExecuteError> {
         let patch =
             json!({ "metadata": { "resourceVersion": argo.resource_version() }, "status": status });
@@ -184,7 +188,7 @@ impl Controller {
     }
 }
 
-/// The options of a change that the sync makes for Argo.
+/// Returns the options for a change made on Argo's behalf.
 fn change_options(reason: &str) -> ChangeOptions {
     ChangeOptions {
         actor: "Argo Rollouts".to_owned(),

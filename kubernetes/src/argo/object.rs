@@ -1,4 +1,4 @@
-//! The fields of a Rollout that the sync reads. They are untrusted input.
+//! The subset of Argo's Rollout resource that the sync controller reads. All fields are untrusted.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use trimtab_admin::rollout::Plan;
 
 use crate::apiserver::events::Event;
 
-/// The annotation that asks for a verdict. Its value has the flags of the plan.
+/// The annotation that enables canary analysis. Its value contains the plan flags.
 pub(super) const ANNOTATION: &str = "trimtab/rollout";
 
-/// The default time for which the old Pods stay after the new ones have got all calls.
+/// How long old Pods are kept, by default, after all traffic has shifted to the new release.
 pub(super) const TEARDOWN_AFTER: Duration = Duration::from_secs(10 * 60);
 
 pub(super) type ArgoRollout = Object<Spec, Status>;
@@ -59,7 +59,7 @@ pub(super) fn resource() -> ApiResource {
 }
 
 impl Status {
-    /// The start of the pause in which Argo waits for a verdict.
+    /// Returns when Argo paused for canary analysis, if it's currently waiting for a verdict.
     pub(super) fn paused_since(&self) -> Option<&str> {
         let pause = self
             .pause_conditions
@@ -70,7 +70,7 @@ impl Status {
 }
 
 impl Spec {
-    /// Whether Argo has made all steps, and only waits for the new Pods.
+    /// Returns whether Argo has completed its steps and is only waiting for the new Pods.
     pub(super) fn is_finishing(&self, status: &Status) -> bool {
         let steps = self.strategy["canary"]["steps"]
             .as_array()
@@ -80,14 +80,14 @@ impl Spec {
             && status.new_hash != status.stable_hash
     }
 
-    /// The plan of the annotation, or what is wrong with it.
+    /// Parses the annotation into a plan.
     pub(super) fn plan(&self, annotation: &str) -> Result<Plan, PlanError> {
         let args = shlex::split(annotation).ok_or(PlanError::UnclosedQuote)?;
         let flags = Flags::try_parse_from(args)?;
 
         let mut plan = flags.plan.plan();
         plan.teardown_after.get_or_insert(TEARDOWN_AFTER);
-        // That Service sends its calls to the old release until Argo resumes.
+        // Argo's `stableService` keeps sending traffic to the old release until Argo resumes.
         plan.allow_bypass |= self.strategy["canary"]["stableService"].is_string();
         Ok(plan)
     }
@@ -96,20 +96,20 @@ impl Spec {
 /// Why the annotation isn't a valid plan.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PlanError {
-    #[error("a quote is not closed")]
+    #[error("unclosed quote")]
     UnclosedQuote,
     #[error("{}", summary(.0))]
     Flags(#[from] clap::Error),
 }
 
-/// The first line of clap's error, truncated because it may quote a 256 KiB annotation.
+/// Returns the first line of clap's error, truncated because it may quote a 256 KiB annotation.
 fn summary(error: &clap::Error) -> String {
     let text = error.to_string();
     let message = text.trim_start_matches("error: ").chars();
     message.take_while(|c| *c != '\n').take(256).collect()
 }
 
-/// The settings with which a release can get calls without a verdict.
+/// Returns warnings for settings that could skip canary analysis or stop Pods that are in use.
 pub(super) fn warnings(argo: &ArgoRollout) -> Vec<Event> {
     let canary = &argo.spec.strategy["canary"];
     let mut warnings = Vec::new();
@@ -117,24 +117,24 @@ pub(super) fn warnings(argo: &ArgoRollout) -> Vec<Event> {
     let steps = json!([{ "setCanaryScale": { "weight": 100 } }, { "pause": {} }]);
     if canary["steps"] != steps || canary["trafficRouting"] != json!({}) {
         let message = format!(
-            "With this strategy Argo can ship without a verdict, or stop Pods that get calls. \
-             Use canary, with trafficRouting: {{}} and steps: {steps}"
+            "This strategy lets Argo skip canary analysis or stop Pods that are serving traffic. \
+             Use the canary strategy with trafficRouting: {{}} and steps: {steps}"
         );
         warnings.push(Event::warning("UnsupportedStrategy", message));
     }
 
-    // Argo removes a replaced release at once, unless this Service still selects it. That is faster
-    // than the sync can make that release the stable one.
+    // Unless `canaryService` still selects a superseded release, Argo scales it down before the
+    // sync controller can mark it as stable.
     if !canary["canaryService"].is_string() {
-        let message = "Without canaryService, a commit is unsafe from the start of a release until \
-                       the Rollout is Healthy: Argo removes the Pods that get calls. Add a Service \
-                       that selects the Pods, and name it in canaryService";
+        let message = "canaryService is not set, so deploying again before the Rollout is Healthy makes \
+             Argo delete Pods that are serving traffic. Set canaryService to a Service that \
+             selects the Pods";
         warnings.push(Event::warning("NoCanaryService", message));
     }
 
     if argo.spec.rollback_window.is_some() {
-        let message = "With rollbackWindow, an earlier image gets all calls without a verdict, \
-                       also one that was rolled back. Remove that field";
+        let message = "rollbackWindow lets an earlier image take all traffic without canary analysis, even \
+             if it was rolled back. Remove the field";
         warnings.push(Event::warning("RollbackWindow", message));
     }
 

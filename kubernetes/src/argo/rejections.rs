@@ -1,7 +1,7 @@
-//! Decides when a refused action is tried again (pure).
+//! Exponential backoff for rejected actions.
 //!
-//! Each attempt can be a proposal in the log of the registry. While nothing changes, it will most
-//! likely be refused again.
+//! Each attempt can add an entry to the registry's Raft log, and is unlikely to succeed until
+//! something changes.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// An action, and the state in which it is tried.
+/// An action and the state it was attempted in.
 #[derive(Debug, PartialEq)]
 pub(super) struct Attempt {
     pub(super) action: String,
-    /// The `resourceVersion` of the Rollout.
+    /// The Rollout's `resourceVersion`.
     pub(super) rollout_version: Option<String>,
     pub(super) service_revision: u64,
 }
 
-/// The last refused attempt of each Rollout, by its UID.
+/// Each Rollout's last rejected attempt, keyed by UID.
 #[derive(Debug, Default)]
 pub(crate) struct Rejections(HashMap<String, Rejection>);
 
@@ -30,14 +30,15 @@ struct Rejection {
 }
 
 impl Rejections {
-    /// Another action, or the same one in another state, is due at once.
+    /// Returns whether `attempt` may run now. Backoff only applies if both the action and the state
+    /// are unchanged.
     pub(super) fn is_due(&self, uid: &str, attempt: &Attempt, now: Instant) -> bool {
         let last = self.0.get(uid).filter(|last| last.attempt == *attempt);
         last.is_none_or(|last| now >= last.at + last.backoff)
     }
 
     pub(super) fn record(&mut self, uid: String, attempt: Attempt, now: Instant) {
-        // This also forgets the Rollouts that were deleted.
+        // Expire old entries so that deleted Rollouts don't accumulate.
         self.0.retain(|_, last| now < last.at + 2 * BACKOFF_MAX);
 
         let last = self.0.get(&uid).filter(|last| last.attempt == attempt);
@@ -58,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refused_action_is_repeated_ever_more_slowly_until_something_changes() {
+    fn rejected_action_backs_off_until_state_changes() {
         let attempt = |service_revision| Attempt {
             action: "start the rollout".to_owned(),
             rollout_version: None,

@@ -1,4 +1,4 @@
-//! Finds the service and the groups of a Rollout by its Pods (pure).
+//! Derives a Rollout's service and groups from its Pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,28 +11,29 @@ use crate::apiserver::events::Event;
 use crate::argo::object::{ANNOTATION, ArgoRollout, PlanError};
 use crate::inventory::Snapshot;
 
-/// What Kubernetes knows about one Rollout.
+/// A Rollout's state in Kubernetes.
 #[derive(Debug)]
 pub(super) struct Releases {
     pub(super) service: String,
     /// The source, namespace and workload of the Rollout's own Pods.
     pub(super) origin: InstanceOrigin,
     pub(super) stable: Release,
-    /// The release of the newest template. It equals `stable` between two releases.
+    /// The release for the latest Pod template. Equal to `stable` when no deploy is in progress.
     pub(super) new: Release,
-    /// The hash of the Pod template of each group that still has Pods of this Rollout.
+    /// Pod template hashes by group, for groups that still have Pods in this Rollout.
     pub(super) hashes: BTreeMap<String, String>,
     pub(super) replicas: usize,
     pub(super) is_aborted: bool,
     pub(super) is_paused_by_user: bool,
-    /// Whether Argo's pause is over, while `new` is not stable yet.
+    /// Whether Argo has resumed but hasn't yet marked `new` as stable.
     pub(super) is_finishing: bool,
-    /// Names the pause in which Argo waits for a verdict. It becomes the reason of the rollout.
+    /// Identifies the current pause, if Argo is waiting for a verdict. It's stored as the rollout's
+    /// reason, which ties the rollout to this pause.
     pub(super) pause: Option<String>,
     pub(super) plan: Result<Plan, PlanError>,
 }
 
-/// The Pods of one template.
+/// The Pods created from one template.
 #[derive(Debug, Clone)]
 pub(super) struct Release {
     pub(super) group: String,
@@ -40,10 +41,11 @@ pub(super) struct Release {
 }
 
 impl Releases {
-    /// Finds the stable and the new release of a Rollout among the Pods of `snapshot`.
+    /// Finds a Rollout's stable and new releases in `snapshot`.
     ///
     /// # Errors
-    /// The sync does not follow this Rollout. There is an Event if a person must act.
+    /// Fails if the sync controller can't manage this Rollout. The error contains an Event if an
+    /// operator needs to act.
     pub(super) fn new(
         argo: &ArgoRollout,
         source: &str,
@@ -71,8 +73,8 @@ impl Releases {
             .map(|since| format!("Argo paused {} at {since}", status.new_hash));
 
         let Some(annotation) = argo.annotations().get(ANNOTATION) else {
-            let problem = "it has no annotation trimtab/rollout, so its next release gets no \
-                           weight. Add that, or give its Pods a fixed label trimtab/group";
+            let problem = "the trimtab/rollout annotation is missing, so the next release will receive no \
+                 traffic. Add the annotation, or give the Pods a fixed trimtab/group label";
             return Err(pods
                 .iter()
                 .any(|pod| pod.group == status.stable_hash)
@@ -83,17 +85,17 @@ impl Releases {
         let service = match services.as_slice() {
             [] => {
                 return Err(
-                    pause.map(|_| not_managed("no running Pod has the label trimtab/service"))
+                    pause.map(|_| not_managed("no running Pod has the trimtab/service label"))
                 );
             }
             [_] if stable.group == new.group && status.stable_hash != status.new_hash => {
                 return Err(Some(not_managed(
-                    "both releases have the same label trimtab/group. Remove it",
+                    "both releases have the same trimtab/group label. Remove the label",
                 )));
             }
             [only] => (*only).to_owned(),
             several => {
-                let problem = format!("its Pods belong to the services {}", several.join(" and "));
+                let problem = format!("its Pods belong to multiple services ({})", several.join(" and "));
                 return Err(Some(not_managed(&problem)));
             }
         };
@@ -141,7 +143,7 @@ impl Release {
     }
 }
 
-/// The Pods of a workload, and the services of those that do not terminate.
+/// Returns the services that a workload's non-terminating Pods belong to, and all of its Pods.
 fn workload_pods<'a>(
     origin: &InstanceOrigin,
     snapshot: &'a Snapshot,
@@ -167,7 +169,8 @@ pub(super) fn not_managed(problem: &str) -> Event {
     Event::warning(
         "NotManaged",
         format!(
-            "The calls do not follow this Rollout: {problem}. A rollout that has started continues, see `trimtab rollout status`"
+            "Trimtab is not managing this Rollout: {problem}. Any rollout already in progress \
+             will continue; see `trimtab rollout status`"
         ),
     )
 }

@@ -1,4 +1,4 @@
-//! Decides the next action for one Rollout (pure).
+//! Decides a Rollout's next action, without performing I/O.
 
 use trimtab_proto::v1::{GroupState, RolloutCause, RolloutState, Severity};
 
@@ -12,11 +12,11 @@ use crate::argo::service_state::{ServiceState, is_live};
 #[derive(Debug)]
 pub(super) struct Decision {
     pub(super) action: Option<Action>,
-    /// What is true now, also if the action fails.
+    /// Events describing the current state, recorded whether or not the action succeeds.
     pub(super) events: Vec<Event>,
 }
 
-/// An action, nothing to do, or what a person must do.
+/// The next action, if any, or an Event explaining what's blocking progress.
 type Next = Result<Option<Action>, Event>;
 
 pub(super) fn decide(argo: &Releases, service: &ServiceState) -> Decision {
@@ -42,14 +42,15 @@ pub(super) fn decide(argo: &Releases, service: &ServiceState) -> Decision {
     Decision { action, events }
 }
 
-/// Returns why the Rollout must not control the service, if it does not own all instances. Any Pod
-/// can have the label of any service, so the label alone gives a Rollout no right.
+/// Returns why the Rollout may not control the service, if it isn't the service's sole owner.
+///
+/// Any Pod can carry any service label, so the label alone doesn't prove ownership.
 fn other_owner(argo: &Releases, service: &ServiceState) -> Option<String> {
     let name = &argo.service;
     let origin = &argo.origin;
     if service.status.instances.is_empty() {
         return Some(format!(
-            "{name} has no instances. The Events of the Pods say why"
+            "{name} has no instances. Check the Pods' Events for the cause"
         ));
     }
 
@@ -58,7 +59,7 @@ fn other_owner(argo: &Releases, service: &ServiceState) -> Option<String> {
         .instances
         .iter()
         .find_map(|detail| match &detail.origin {
-            None => Some(format!("{name} also has instances that are no Pods")),
+            None => Some(format!("{name} also has instances that are not Pods")),
             Some(other)
                 if (&other.source, &other.namespace) != (&origin.source, &origin.namespace) =>
             {
@@ -68,7 +69,7 @@ fn other_owner(argo: &Releases, service: &ServiceState) -> Option<String> {
                 ))
             }
             Some(other) if other != origin && other.workload.starts_with("rollout/") => {
-                Some(format!("{name} also has Pods of {}", other.workload))
+                Some(format!("{name} also has Pods from {}", other.workload))
             }
             Some(_) => None,
         })
@@ -94,7 +95,7 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
         if is_live(rollout) && canary == stable {
             return Ok(Some(Action::Promote(rollout.id)));
         }
-        // Unlike a switch, a rollback also keeps the group from being a fallback.
+        // Prefer a rollback to a switch, because it also excludes the group from fallback.
         if !is_desired(canary) && (is_live(rollout) || is_completed) && returns_to_stable {
             return Ok(Some(Action::RollBack(rollout.id)));
         }
@@ -118,8 +119,9 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
     handle_pause(argo, service)
 }
 
-/// Decides the next action while no rollout is live and only wanted releases have weight. There
-/// is something to do only if Argo waits for a verdict.
+/// Decides the next action if Argo is waiting for a verdict.
+///
+/// Assumes that no rollout is in progress and that only releases Argo wants have weight.
 fn handle_pause(argo: &Releases, service: &ServiceState) -> Next {
     let new = argo.new.group.as_str();
     if argo.is_paused_by_user {
@@ -142,16 +144,16 @@ fn handle_pause(argo: &Releases, service: &ServiceState) -> Next {
     } else {
         Err(events::action_required(
             argo,
-            "The weights were set by hand, so nothing is judged",
+            "Canary analysis is not running because the weights were set manually",
         ))
     }
 }
 
-/// Returns the hash of a release that has got all calls, and that a new commit has replaced while
-/// Argo still waited for the teardown of the old release.
+/// Returns the template hash of a release that reached 100% of traffic but was superseded by a new
+/// commit before Argo marked it as stable.
 ///
-/// Argo would remove the Pods of this release, and keep those of the old one, which may be the
-/// cause of an incident. A revert is different: it asks for the old release.
+/// Left alone, Argo would delete this release's Pods and keep the old release, which may have
+/// caused an incident. Reverts are excluded, because they explicitly ask for the old release.
 fn replaced_before_teardown<'a>(argo: &'a Releases, service: &ServiceState) -> Option<&'a str> {
     let stable = &argo.stable.group;
     let new = &argo.new.group;
@@ -181,12 +183,12 @@ fn start(argo: &Releases, service: &ServiceState) -> Next {
     }
 }
 
-/// Switches to the stable release once it has enough ready Pods: all its replicas, or as many as
-/// the largest group that serves now.
+/// Switches to the stable release once it has enough ready Pods: `spec.replicas` or as many as the
+/// largest active group, whichever is lower.
 fn switch(argo: &Releases, service: &ServiceState) -> Next {
     let ready = match service.group(&argo.stable.group) {
-        // The registry drains the instances of a torn-down group until the switch, so it counts
-        // none as ready. The count of Kubernetes is used instead.
+        // The registry reports a torn-down group's instances as draining until the switch, so use
+        // the ready count from Kubernetes.
         Some(group) if group.state() == GroupState::Retiring => argo.stable.ready,
         group => group.map_or(0, |group| group.ready as usize),
     };
@@ -206,8 +208,10 @@ fn switch(argo: &Releases, service: &ServiceState) -> Next {
     Ok(Some(Action::SwitchToStable))
 }
 
-/// Decides the next action when the new release has all calls. Argo stays paused until the old
-/// release is torn down, so that a rollback still finds all Pods of the old release.
+/// Decides the next action once the new release receives all traffic.
+///
+/// Argo stays paused until the old release is torn down, which keeps the old Pods available for a
+/// rollback.
 fn finish(argo: &Releases, service: &ServiceState) -> Next {
     match service.group(&argo.stable.group) {
         Some(group) if group.state() != GroupState::Retiring => {}
@@ -223,7 +227,7 @@ fn finish(argo: &Releases, service: &ServiceState) -> Next {
         {
             return Err(events::action_required(
                 argo,
-                "The rollout has cancelled the teardown of the old release",
+                "The rollout canceled the old release's teardown",
             ));
         }
     }
@@ -241,7 +245,7 @@ fn finish(argo: &Releases, service: &ServiceState) -> Next {
     {
         Some(alarm) => Err(events::action_required(
             argo,
-            &format!("The service has an alarm: {}", alarm.message),
+            &format!("An alarm is blocking the teardown: {}", alarm.message),
         )),
         None => Ok(Some(Action::TearDownStable)),
     }

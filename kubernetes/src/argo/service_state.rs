@@ -1,4 +1,4 @@
-//! What the registry knows about the service of a Rollout (pure).
+//! The registry's state for a Rollout's service.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use trimtab_proto::v1::{DescribeResponse, GroupState, GroupStatus, Rollout, Roll
 #[derive(Debug, Default)]
 pub(super) struct ServiceState {
     pub(super) status: DescribeResponse,
-    /// The rollouts of the service, the newest first.
+    /// The service's rollouts, newest first.
     pub(super) rollouts: Vec<Rollout>,
-    /// The time since the last change of the route. Only known while Argo waits, and the new
-    /// release has all calls.
+    /// Time since the last route change. Only populated while Argo is paused and the new release
+    /// receives all traffic.
     pub(super) route_age: Duration,
 }
 
@@ -23,7 +23,7 @@ pub(super) fn is_live(rollout: &Rollout) -> bool {
 }
 
 impl ServiceState {
-    /// The newest rollout, and its canary.
+    /// Returns the latest rollout and its canary group.
     pub(super) fn latest_rollout(&self) -> Option<(&Rollout, &str)> {
         let rollout = self.rollouts.first()?;
         let target = rollout
@@ -33,7 +33,7 @@ impl ServiceState {
         Some((rollout, &target.canary))
     }
 
-    /// The rollout that has given its canary all calls, if that still has them.
+    /// Returns the latest rollout if it completed and its canary still receives all traffic.
     pub(super) fn completed(&self) -> Option<&Rollout> {
         let (rollout, canary) = self.latest_rollout()?;
         (rollout.state() == RolloutState::Completed && self.has_all_traffic(canary))

@@ -1,14 +1,14 @@
-//! Finds the Pods that get calls without weights or without a verdict.
+//! Detects Pods whose traffic bypasses the weights or canary analysis.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::pod::{PodRef, RunningPod, Warning};
 use crate::service::Service;
 
-/// The Pods of one namespace.
+/// The Pods in one namespace.
 type Pods<'a> = [(&'a PodRef, &'a RunningPod)];
 
-/// For each Pod, a Service that also selects Pods of another group.
+/// Finds Services that select multiple groups, and maps each affected Pod to the Service's name.
 pub(super) fn bypasses<'a>(
     pods: &Pods<'a>,
     services: &'a [Service],
@@ -40,15 +40,16 @@ pub(super) fn bypasses<'a>(
 
 pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a PodRef, Warning)> {
     let bypassed = bypasses(pods, services).into_iter().map(|(pod, service)| {
-        let message = format!("The Service {service} selects Pods of several groups. Its calls ignore the weights, and also \
-             reach a dark or rolled-back release. Point it at the gateway, or select only one group");
+        let message = format!("Service {service} selects Pods from multiple groups, so its traffic bypasses the \
+             weights and can reach dark or rolled-back releases. Point it at the gateway or \
+             select a single group");
         (pod, Warning { reason: "WeightsBypassed", message })
     });
 
     let replacing = replacements(pods).map(|pod| {
         let message =
-            "Not judged: Kubernetes replaces the Pods of this group. To have a release judged, \
-                       run it as another Deployment with its own trimtab/group"
+            "Not analyzed: Kubernetes is replacing this group's Pods in place. To use canary \
+             analysis, run each release as a separate Deployment with its own trimtab/group"
                 .to_owned();
         (
             pod,
@@ -62,7 +63,8 @@ pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a
     bypassed.chain(replacing).collect()
 }
 
-/// The Pods whose template differs from that of the oldest Pod of their workload and group.
+/// Returns Pods created by a rolling update: those whose template differs from the oldest Pod's in
+/// the same workload and group.
 fn replacements<'a>(pods: &Pods<'a>) -> impl Iterator<Item = &'a PodRef> {
     let mut by_age = pods.to_vec();
     by_age.sort_by_key(|(_, pod)| pod.created);

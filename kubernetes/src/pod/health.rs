@@ -1,33 +1,33 @@
-//! Derives the status of an instance from the conditions of its Pod.
+//! Derives an instance's status from its Pod's conditions.
 //!
-//! | Pod | instance |
+//! | Pod | Instance |
 //! |---|---|
-//! | has `deletionTimestamp` | DRAINING |
-//! | `ContainersReady` or another gate is false | STARTING |
-//! | `Ready` is true, or the kubelet says that it is false because of gates | READY |
-//! | `Ready` is false for another reason: the control plane has lost the node | SUSPECT |
+//! | `deletionTimestamp` is set | DRAINING |
+//! | `ContainersReady` or another controller's readiness gate is false | STARTING |
+//! | `Ready` is true, or false only because of readiness gates | READY |
+//! | `Ready` is false for any other reason, meaning that the node is unreachable | SUSPECT |
 //!
-//! The Pods of a lost node are often healthy. So they must stay available as a last resort.
+//! Pods on an unreachable node are often still healthy, so they remain available as a last resort.
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use trimtab_proto::v1::InstanceStatus;
 
 use crate::pod::object::{Condition, ContainerStatus, Pod};
 
-/// The readiness gate that the sync opens.
+/// The readiness gate that the sync controller opens.
 pub(crate) const READINESS_GATE: &str = "trimtab/registered";
 
 const READY: &str = "Ready";
 const CONTAINERS_READY: &str = "ContainersReady";
 
-/// The reason of `Ready` from the moment when the containers are ready until the kubelet has seen
-/// that all gates are open. That can be seconds after they opened.
+/// The `Ready` condition's reason when the containers are ready but the kubelet hasn't yet seen
+/// every gate open. The kubelet can lag by several seconds.
 const GATES_NOT_READY: &str = "ReadinessGatesNotReady";
 
-/// The time for the first readiness probe of a kubelet that has returned: three default periods.
+/// How long a restarted kubelet has to run its first readiness probe (three default probe periods).
 const FIRST_PROBE_TIMEOUT: SignedDuration = SignedDuration::from_secs(30);
 
-/// The status of an instance until its Pod changes.
+/// An instance's status, valid until its Pod next changes.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Health {
     Constant(InstanceStatus),
@@ -62,8 +62,9 @@ impl Health {
     }
 }
 
-/// Why the instance is not READY. Empty if it is. `problem` is what the kubelet says about a
-/// container that does not run.
+/// Returns why the instance isn't READY, or an empty string if it is.
+///
+/// `problem` is the kubelet's explanation for a container that isn't running.
 pub(super) fn reason(pod: &Pod, problem: Option<String>) -> String {
     let is_running = |container: &ContainerStatus| container.state.running.started_at.0.is_some();
     let containers = &pod.status.container_statuses;
@@ -71,30 +72,30 @@ pub(super) fn reason(pod: &Pod, problem: Option<String>) -> String {
         Health::Constant(InstanceStatus::Ready) => String::new(),
         Health::Constant(InstanceStatus::Draining) => "its Pod is being deleted".to_owned(),
         Health::Constant(InstanceStatus::Suspect) => {
-            "Kubernetes has no contact with its node".to_owned()
+            "Kubernetes has lost contact with its node".to_owned()
         }
         _ if is_true(pod, CONTAINERS_READY) => format!(
             "the readiness gate {} is not open",
             closed_gate(pod).unwrap_or_default()
         ),
         _ if !containers.is_empty() && containers.iter().all(is_running) => {
-            "a container does not pass its readiness or startup probe".to_owned()
+            "a container is failing its readiness or startup probe".to_owned()
         }
-        _ => problem.unwrap_or_else(|| "a container does not run".to_owned()),
+        _ => problem.unwrap_or_else(|| "a container is not running".to_owned()),
     }
 }
 
-/// A gate of another controller that is not open.
+/// Returns the first closed readiness gate that belongs to another controller.
 fn closed_gate(pod: &Pod) -> Option<&str> {
     gates(pod).find(|gate| *gate != READINESS_GATE && !is_true(pod, gate))
 }
 
-/// The time by which a kubelet that has returned must have probed the Pod. `None` if the containers
-/// are not ready for another reason.
+/// Returns the deadline for a restarted kubelet to probe the Pod, or `None` if the containers are
+/// unready for another reason.
 ///
-/// A kubelet that has restarted reports running containers as not ready, until it has probed them.
-/// If its node was lost, `Ready` became false before that, while the same containers ran. A failed
-/// probe changes both conditions at once.
+/// A restarted kubelet reports running containers as unready until it has probed them. After a node
+/// outage, `Ready` turns false before `ContainersReady` while the same containers keep running,
+/// whereas a failed probe changes both conditions at once.
 fn first_probe_deadline(pod: &Pod) -> Option<Timestamp> {
     let since = |kind| condition(pod, kind)?.last_transition_time.0;
     let lost_at = since(READY)?;
@@ -108,12 +109,12 @@ fn first_probe_deadline(pod: &Pod) -> Option<Timestamp> {
     (lost_at < returned_at && kept_running).then_some(due)
 }
 
-/// Whether all containers have ended for good. Another Pod may have the address already.
+/// Returns whether the Pod is in a terminal phase, in which case its IP may already be reused.
 pub(super) fn has_terminated(pod: &Pod) -> bool {
     matches!(pod.status.phase.as_str(), "Succeeded" | "Failed")
 }
 
-/// Whether the Pod has the gate [`READINESS_GATE`].
+/// Returns whether the Pod declares [`READINESS_GATE`].
 pub(super) fn has_gate(pod: &Pod) -> bool {
     gates(pod).any(|gate| gate == READINESS_GATE)
 }

@@ -1,9 +1,9 @@
-//! The fields of a Pod that the sync reads.
+//! The subset of the Pod resource that the sync controller reads.
 //!
-//! The Pod type of `k8s-openapi` refuses some Pods that the apiserver accepts, for example for a
-//! time at the end of the year 9999, or for deeply nested `managedFields`. One such Pod would fail
-//! each list of its namespace, and so stop the sync. These types accept all that the apiserver
-//! can store, and skip other fields without parsing them.
+//! `k8s-openapi` can't parse some Pods that the API server accepts, such as those with a timestamp
+//! at the end of year 9999 or deeply nested `managedFields`. A single such Pod would fail every
+//! list request and stop its namespace from syncing. These types accept anything that the API
+//! server can store, and skip unused fields.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ pub(crate) struct Pod {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(from = "MetadataFields")]
 pub(super) struct Metadata {
-    /// The metadata without its times, which `k8s-openapi` cannot always parse.
+    /// Excludes timestamps, which `k8s-openapi` can't always parse.
     object: ObjectMeta,
     pub(super) created: Time,
     pub(super) is_being_deleted: bool,
@@ -48,7 +48,7 @@ struct MetadataFields {
     deletion_timestamp: Option<IgnoredAny>,
 }
 
-/// `None`: absent, or out of range.
+/// A timestamp that deserializes to `None` if it's missing or out of range.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(from = "Option<String>")]
 pub(super) struct Time(pub(super) Option<Timestamp>);

@@ -1,4 +1,4 @@
-//! Reads the labels and annotations of a Pod. They are untrusted input.
+//! Parses and validates a Pod's labels and annotations, which are untrusted input.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,13 +18,13 @@ const PROTOCOL: &str = "trimtab/protocol";
 const METRICS: &str = "trimtab/metrics";
 const SERVES_TLS: &str = "trimtab/serves-tls";
 
-/// The rule of [`is_name`], for errors.
+/// Describes the names that [`is_name`] accepts, for error messages.
 pub(crate) const NAME_RULE: &str =
-    "1 to 63 of [a-z0-9._-], starting and ending with a letter or digit";
+    "1 to 63 characters from [a-z0-9._-], starting and ending with a letter or digit";
 
-const EFFECT: &str = "Only a Pod that was registered before gets calls";
+const EFFECT: &str = "The Pod receives traffic only if it was already registered";
 
-/// The valid settings of a Pod.
+/// A Pod's validated settings.
 #[derive(Debug, Default)]
 pub(super) struct Settings {
     pub(super) service: String,
@@ -35,7 +35,7 @@ pub(super) struct Settings {
     pub(super) serves_tls: bool,
 }
 
-/// The labels or the annotations of a Pod.
+/// A Pod's labels or annotations.
 struct Pairs<'a> {
     pairs: &'a BTreeMap<String, String>,
     kind: &'static str,
@@ -43,7 +43,8 @@ struct Pairs<'a> {
 }
 
 impl Settings {
-    /// Only the service, for a Pod whose other settings are invalid.
+    /// Returns settings containing only the service name, for a Pod whose other settings are
+    /// invalid.
     pub(super) fn unknown(pod: &Pod) -> Option<Self> {
         let service = pod
             .labels()
@@ -71,11 +72,11 @@ impl Settings {
         let service = labels.read(SERVICE, NAME_RULE, |value| {
             is_name(value).then(|| value.to_owned())
         })?;
-        let group = labels.read(GROUP, "the name of a release, such as v42", |value| {
+        let group = labels.read(GROUP, "a release name, such as v42", |value| {
             is_name(&value.to_ascii_lowercase()).then(|| value.to_owned())
         })?;
 
-        let rule = "a number from 1 to 65535, or the name of a TCP port of a container";
+        let rule = "a number from 1 to 65535 or the name of a container's TCP port";
         let port = annotations.read(PORT, rule, |value| selected_port(pod, value))?;
         let capacity = annotations.read(CAPACITY, "a number from 1 to 10000", |value| {
             let capacity: u32 = value.parse().ok()?;
@@ -114,8 +115,8 @@ impl Settings {
 }
 
 impl Pairs<'_> {
-    /// Parses the value of a key. Returns `Ok(None)` if the key is not set. `rule` describes the
-    /// valid values, for the warning.
+    /// Parses the value for `key`, returning `Ok(None)` if it's unset. On failure, the warning uses
+    /// `rule` to describe the valid values.
     fn read<T>(
         &self,
         key: &str,
@@ -127,13 +128,13 @@ impl Pairs<'_> {
     }
 
     fn invalid(&self, key: &str, value: &str, rule: &str) -> Warning {
-        // The value is shortened for the message, because an annotation can have 256 KiB.
+        // Truncate the value, since annotations can be up to 256 KiB.
         let value: String = value.chars().take(64).collect();
         let kind = self.kind;
         Warning {
             reason: self.reason,
             message: format!(
-                "The {kind} {key} is {value:?}. It must be {rule}. {}",
+                "Invalid {kind} {key}={value:?}: must be {rule}. {}",
                 if key == SERVICE {
                     "The Pod is not registered"
                 } else {
@@ -144,7 +145,7 @@ impl Pairs<'_> {
     }
 }
 
-/// Whether the registry accepts this as the name of a service, a source or a namespace.
+/// Returns whether `value` is a valid service, source or namespace name.
 pub(crate) fn is_name(value: &str) -> bool {
     let is_end = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     value.len() <= 63
@@ -153,8 +154,10 @@ pub(crate) fn is_name(value: &str) -> bool {
         && value.chars().all(|c| is_end(c) || "._-".contains(c))
 }
 
-/// The metrics endpoint that the `prometheus.io/` annotations name. Other programs use these
-/// annotations too, so an invalid one is ignored, and does not keep the Pod from getting calls.
+/// Returns the metrics endpoint from the `prometheus.io/` annotations.
+///
+/// Other tools use these annotations too, so invalid values are ignored rather than blocking
+/// registration.
 fn prometheus_endpoint(pod: &Pod) -> Option<String> {
     let get = |name: &str| {
         pod.annotations()
@@ -178,8 +181,8 @@ fn prometheus_endpoint(pod: &Pod) -> Option<String> {
         .then_some(endpoint)
 }
 
-/// The paths of the Pod's HTTP probes, separated by commas. At most two are returned, so that they
-/// fit into a value of the metadata.
+/// Returns the Pod's HTTP probe paths, comma-separated and limited to two so that they fit in a
+/// metadata value.
 fn probe_paths(pod: &Pod) -> Option<String> {
     let probes = pod
         .spec
@@ -195,7 +198,7 @@ fn probe_paths(pod: &Pod) -> Option<String> {
     Some(distinct.into_iter().collect::<Vec<_>>().join(","))
 }
 
-/// The port with this number or name. A name can also be that of a sidecar's port.
+/// Resolves a port number or name, including named ports on sidecars.
 fn selected_port(pod: &Pod, value: &str) -> Option<u16> {
     let containers = pod.spec.containers.iter().chain(&pod.spec.init_containers);
     let mut ports = containers.flat_map(tcp_ports);
@@ -224,7 +227,7 @@ fn only_port(pod: &Pod) -> Result<u16, Warning> {
     let count = ports.len();
     let containers = pod.spec.containers.len();
 
-    // With several containers, the only port can be that of a sidecar.
+    // Don't guess in a multi-container Pod, where the only declared port may belong to a sidecar.
     if count == 1
         && containers == 1
         && let Some(port) = ports.pop_first()
@@ -234,8 +237,8 @@ fn only_port(pod: &Pod) -> Result<u16, Warning> {
     Err(Warning {
         reason: "UnknownPort",
         message: format!(
-            "The port is not clear (containers: {containers}, TCP ports: {count}). Set the annotation \
-             {PORT} to the number or name of the port for callers. {EFFECT}"
+            "Cannot determine which port to register (containers: {containers}, TCP ports: \
+             {count}). Set the {PORT} annotation to a port number or name. {EFFECT}"
         ),
     })
 }

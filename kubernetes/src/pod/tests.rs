@@ -1,4 +1,4 @@
-//! Tests of the conversion of Pods.
+//! Tests for Pod-to-instance conversion.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -10,7 +10,8 @@ pub(crate) fn time(second: i64) -> Timestamp {
     Timestamp::from_second(second).unwrap()
 }
 
-/// A ready Pod without warnings. Objects in `changes` are merged, and other values replace.
+/// Returns a valid, ready Pod with `changes` applied. Objects are merged recursively, and other
+/// values are replaced.
 pub(crate) fn pod_with(changes: Value) -> Pod {
     let mut pod = json!({
         "metadata": {
@@ -133,7 +134,7 @@ fn several_ports_need_the_annotation() {
 }
 
 #[test]
-fn invalid_setting_gives_a_short_warning_and_no_new_instance() {
+fn invalid_setting_warns_and_blocks_registration() {
     let long = "9".repeat(100_000);
     for (kind, key, value) in [
         ("labels", "trimtab/service", "Catalog"),
@@ -168,7 +169,7 @@ fn invalid_setting_gives_a_short_warning_and_no_new_instance() {
 }
 
 #[test]
-fn missing_gate_or_hook_gives_a_warning_and_an_instance() {
+fn missing_gate_or_hook_warns_but_still_registers() {
     let changes = json!({ "spec": {
         "readinessGates": [],
         "containers": [{ "name": "app", "ports": [{ "containerPort": 80 }] }],
@@ -178,7 +179,7 @@ fn missing_gate_or_hook_gives_a_warning_and_an_instance() {
 }
 
 #[test]
-fn pod_without_address_or_after_its_end_is_no_instance() {
+fn terminated_or_addressless_pod_is_not_registered() {
     for status in [
         json!({ "podIP": "" }),
         json!({ "phase": "Succeeded" }),
@@ -196,13 +197,13 @@ fn ipv6_address_has_brackets() {
 }
 
 #[test]
-fn id_of_the_longest_name_fits_and_keeps_the_uid() {
+fn long_name_is_truncated_to_keep_the_uid() {
     let id = instance(json!({ "metadata": { "name": "n".repeat(253) } })).id;
     assert!(id.len() == 253 && id.ends_with("n-1b2c3d4e"), "{id}");
 }
 
 #[test]
-fn workload_is_what_an_operator_deletes() {
+fn workload_is_the_top_level_owner() {
     for (kind, name, expected) in [
         ("ReplicaSet", "catalog-v42-7d9f", "deployment/catalog-v42"),
         ("ReplicaSet", "by-hand", "replicaset/by-hand"),
@@ -229,7 +230,7 @@ fn new_pod_is_never_suspect() {
     assert_eq!(status(&[]), Starting);
     assert_eq!(status(&[containers, not_ready]), Starting);
     assert_eq!(status(&[met("ContainersReady"), waits()]), Ready);
-    // The gate is open, and the kubelet has not seen that yet.
+    // The gate is open, but the kubelet hasn't noticed yet.
     assert_eq!(
         status(&[met("ContainersReady"), waits(), met(READINESS_GATE)]),
         Ready
@@ -237,7 +238,7 @@ fn new_pod_is_never_suspect() {
 }
 
 #[test]
-fn gate_of_another_controller_keeps_the_instance_starting() {
+fn foreign_readiness_gate_keeps_the_instance_starting() {
     let with_conditions = |other: Value| {
         let waits = unmet("Ready", Some("ReadinessGatesNotReady"), 0);
         instance(json!({
@@ -256,7 +257,7 @@ fn pod_that_is_being_deleted_is_draining() {
 }
 
 #[test]
-fn pod_of_a_lost_node_is_suspect_until_a_new_kubelet_had_time_to_probe_it() {
+fn pod_on_lost_node_is_suspect_until_first_probe_deadline() {
     let lost = unmet("Ready", None, 100);
     assert_eq!(
         status(&[met("ContainersReady"), lost, met(READINESS_GATE)]),
@@ -277,8 +278,8 @@ fn pod_of_a_lost_node_is_suspect_until_a_new_kubelet_had_time_to_probe_it() {
     };
     assert_eq!(status_at(229, 50, 100), Suspect);
     assert_eq!(status_at(230, 50, 100), Starting);
-    assert_eq!(status_at(201, 150, 100), Starting, "it has restarted");
-    assert_eq!(status_at(201, 50, 200), Starting, "a probe has failed");
+    assert_eq!(status_at(201, 150, 100), Starting, "container restarted");
+    assert_eq!(status_at(201, 50, 200), Starting, "probe failed");
 }
 
 #[test]
@@ -291,7 +292,7 @@ fn last_exit_is_the_newest_of_all_containers() {
 }
 
 #[test]
-fn annotations_name_the_endpoint_of_the_metrics() {
+fn annotations_set_the_metrics_endpoint() {
     let probe = json!({ "httpGet": { "path": "/up?full" } });
     let container = json!({ "ports": [{ "containerPort": 80 }], "livenessProbe": probe });
     for (key, value, expected) in [
@@ -317,7 +318,7 @@ fn annotations_name_the_endpoint_of_the_metrics() {
 }
 
 #[test]
-fn port_of_a_sidecar_is_not_guessed_and_a_job_is_no_instance() {
+fn sidecar_ports_and_job_pods_are_not_registered() {
     let containers = json!([{}, { "ports": [{ "containerPort": 9090 }] }]);
     assert_eq!(
         reasons(json!({ "spec": { "containers": containers } })),
@@ -329,7 +330,7 @@ fn port_of_a_sidecar_is_not_guessed_and_a_job_is_no_instance() {
 }
 
 #[test]
-fn instance_that_is_not_ready_has_the_reason_of_its_pod() {
+fn unready_instance_reports_the_cause() {
     let reason = |conditions: &[Value], state: Value| {
         let status = json!({ "conditions": conditions, "containerStatuses": [{ "state": state }] });
         source_instance(json!({ "status": status }), 0).reason

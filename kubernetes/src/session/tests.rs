@@ -1,4 +1,4 @@
-//! Tests of the order and the times of requests.
+//! Tests for request ordering and timing.
 
 use trimtab_proto::v1::InstanceStatus::{Ready, Starting};
 use trimtab_proto::v1::{Instance, RejectedInstance, SourceInstance};
@@ -9,7 +9,7 @@ use crate::route_cache::tests::known_service;
 
 const CLUSTER: u64 = 2;
 
-/// A session, and its inputs.
+/// A session and its inputs.
 struct Stream {
     session: Session,
     route_cache: RouteCache,
@@ -50,7 +50,7 @@ impl Stream {
         outcome.unwrap()
     }
 
-    /// Lets time pass, and accepts all requests.
+    /// Advances the clock, then sends all due requests and responds to each with success.
     fn exchange_after(&mut self, seconds: u64) -> Vec<String> {
         self.now += Duration::from_secs(seconds);
         let requests = self.send();
@@ -122,7 +122,7 @@ fn result(service: &str, rejected: &[&str]) -> Response {
 }
 
 #[test]
-fn all_sets_are_sent_first_then_changes_and_all_again_each_minute() {
+fn sets_are_sent_initially_on_change_and_every_minute() {
     let mut stream = Stream::active(&["cart", "shop"]);
     assert_eq!(stream.exchange_after(0), ["cart", "shop", "[cart shop]"]);
     assert_eq!(stream.exchange_after(59), ["heartbeat"]);
@@ -135,7 +135,7 @@ fn all_sets_are_sent_first_then_changes_and_all_again_each_minute() {
 }
 
 #[test]
-fn problem_is_sent_at_once_and_stops_all_but_heartbeats() {
+fn watch_failure_is_reported_immediately_and_suspends_sync() {
     let mut stream = Stream::active(&["cart"]);
     let sets = std::mem::replace(&mut stream.sets, Err("€".repeat(200)));
     assert_eq!(stream.exchange_after(0), ["€".repeat(170)]);
@@ -145,7 +145,7 @@ fn problem_is_sent_at_once_and_stops_all_but_heartbeats() {
 }
 
 #[test]
-fn standby_sends_nothing_and_everything_when_it_is_active_again() {
+fn standby_only_heartbeats_and_resyncs_on_activation() {
     let mut stream = Stream::active(&["cart"]);
     stream.exchange_after(0);
     stream.now += HEARTBEAT_INTERVAL;
@@ -156,7 +156,7 @@ fn standby_sends_nothing_and_everything_when_it_is_active_again() {
 }
 
 #[test]
-fn requests_in_flight_are_bounded_but_heartbeats_go_on() {
+fn in_flight_limit_does_not_block_heartbeats() {
     let names = Vec::from_iter((10..20).map(|number| number.to_string()));
     let mut stream = Stream::active(&Vec::from_iter(names.iter().map(String::as_str)));
     assert_eq!(stream.requests(), names[..IN_FLIGHT_MAX]);
@@ -184,7 +184,7 @@ fn gate_opens_only_for_a_pod_that_was_committed_as_ready() {
 }
 
 #[test]
-fn refused_set_is_repeated_with_the_route_of_the_lost_cluster() {
+fn rejected_set_is_retried_with_the_cached_route() {
     let mut stream = Stream::active(&["catalog"]);
     stream.receive(Response::Known(known_service(1, 7)));
     stream.receive(Response::Known(known_service(CLUSTER, 3)));

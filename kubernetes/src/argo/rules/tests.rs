@@ -1,4 +1,4 @@
-//! Tests of the rules, one state at a time.
+//! Tests the action and Events chosen for each Rollout state.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::argo::releases::Release;
 const PAUSE: &str = "this pause";
 const ID: u64 = 7;
 
-/// Argo waits with three ready Pods of `old` and of `new`.
+/// A Rollout that starts out paused, with three ready Pods each in `old` and `new`.
 struct Case {
     argo: Releases,
     service: ServiceState,
@@ -29,7 +29,7 @@ fn release(group: &str) -> Release {
     }
 }
 
-/// `new` has this percentage of the calls.
+/// Returns a case in which `new` receives `percent` of traffic.
 fn at(percent: u32) -> Case {
     let origin = InstanceOrigin {
         source: "east".to_owned(),
@@ -102,7 +102,7 @@ impl Case {
         self
     }
 
-    /// Argo no longer waits, and has these releases.
+    /// Clears Argo's pause and sets its stable and new releases.
     fn moved_to(mut self, stable: &str, new: &str) -> Self {
         (self.argo.stable, self.argo.new, self.argo.pause) = (release(stable), release(new), None);
         self
@@ -147,7 +147,7 @@ fn bad_release_aborts_argo_and_only_a_new_pause_retries_it() {
 }
 
 #[test]
-fn calls_follow_an_abort_a_revert_and_a_promotion() {
+fn traffic_follows_abort_revert_and_promotion() {
     for (percent, state, reason) in [
         (50, RolloutState::Progressing, "Step"),
         (100, RolloutState::Completed, "Completed"),
@@ -184,11 +184,11 @@ fn third_image_is_compared_with_the_last_release_that_has_shipped() {
 }
 
 #[test]
-fn calls_return_only_to_ready_pods_even_after_their_teardown() {
+fn switch_to_stable_waits_for_ready_pods_even_after_teardown() {
     let mut case = at(100)
         .with(RolloutState::Completed)
         .moved_to("old", "third");
-    // The sync was away at the commit, and Argo has removed the Pods of the shipped release.
+    // The commit landed while the controller was down, so Argo deleted the shipped release's Pods.
     case.argo.hashes.remove("new");
     case.service.rollouts[0].targets[0].can_roll_back = false;
     case.service.status.groups[0].ready = 1;
@@ -201,7 +201,7 @@ fn calls_return_only_to_ready_pods_even_after_their_teardown() {
 }
 
 #[test]
-fn deployment_keeps_its_calls_until_all_pods_of_the_rollout_are_ready() {
+fn deployment_keeps_traffic_until_rollout_pods_are_ready() {
     let mut case = at(0).moved_to("new", "new");
     case.service.status.instances[0]
         .origin
@@ -216,7 +216,7 @@ fn deployment_keeps_its_calls_until_all_pods_of_the_rollout_are_ready() {
 }
 
 #[test]
-fn switch_by_hand_is_finished_later_unless_there_is_a_reason_to_wait() {
+fn manual_switch_leads_to_teardown_unless_blocked() {
     let mut case = at(100);
     case.expect(None, &["NotAnalyzed"]);
     case.service.route_age = TEARDOWN_AFTER;
@@ -237,7 +237,7 @@ fn switch_by_hand_is_finished_later_unless_there_is_a_reason_to_wait() {
 }
 
 #[test]
-fn service_with_instances_of_others_is_not_steered() {
+fn service_with_foreign_instances_is_not_managed() {
     let own = at(0).argo.origin;
     let other = || "rollout/other".to_owned();
     for origin in [
@@ -262,7 +262,7 @@ fn service_with_instances_of_others_is_not_steered() {
 }
 
 #[test]
-fn annotation_takes_only_the_flags_of_a_plan() {
+fn annotation_accepts_only_plan_flags() {
     let spec: Spec =
         serde_json::from_value(json!({ "strategy": { "canary": { "stableService": "a" } } }))
             .unwrap();
@@ -295,7 +295,7 @@ fn rollback_before_or_after_the_pause_is_kept() {
 }
 
 #[test]
-fn pause_of_a_user_starts_no_step() {
+fn user_pause_blocks_progress() {
     let mut case = at(0);
     case.argo.is_paused_by_user = true;
     case.expect(None, &[]);
