@@ -1,12 +1,12 @@
-//! The default actor of a change: user@host.
+//! The default author recorded for a change, `user@host`.
 
 use std::env;
 use std::fs;
 
-/// The maximum length of an actor in the registry, in bytes.
+/// Longest actor name that the registry accepts, in bytes.
 const ACTOR_BYTES_MAX: usize = 128;
 
-/// Returns the user and the host, as far as they are known.
+/// Returns `user@host`, omitting whichever part is unknown.
 pub(crate) fn default_actor() -> String {
     let user = ["USER", "LOGNAME", "USERNAME"]
         .into_iter()
@@ -27,7 +27,7 @@ fn join(user: Option<&str>, host: Option<&str>) -> String {
     actor[..end.unwrap_or(0)].to_owned()
 }
 
-/// Returns the name of this machine.
+/// Returns this machine's hostname.
 pub(crate) fn host() -> Option<String> {
     let from_file = |path: &str| non_empty(fs::read_to_string(path).ok()?);
     from_file("/proc/sys/kernel/hostname")
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_name_is_cut_between_characters() {
+    fn long_actor_is_truncated_at_a_char_boundary() {
         let cut = join(Some(&"ä".repeat(100)), Some("host"));
         assert_eq!(cut.len(), ACTOR_BYTES_MAX);
         let odd = join(Some(&format!("x{}", "ä".repeat(100))), None);

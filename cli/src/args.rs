@@ -1,4 +1,4 @@
-//! Flags that several commands share.
+//! Flags shared by several commands.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -20,13 +20,14 @@ use crate::output::{Color, Format};
 /// How long a change waits for acks if `--timeout` is not set.
 pub(crate) const WAIT_DEFAULT: Duration = Duration::from_secs(30);
 
-/// The value of `--tls` without a directory. Only `demo` accepts it, and makes certificates.
+/// Placeholder value for a bare `--tls`, which tells `demo` to generate certificates. Other
+/// commands require a directory.
 const NO_DIRECTORY: &str = "DIR";
 
-/// Flags of every command.
+/// Flags accepted by every command.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct GlobalArgs {
-    /// Replicas of the registry, separated by commas
+    /// Comma-separated addresses of the registry's replicas
     #[arg(
         long,
         short,
@@ -40,8 +41,8 @@ pub(crate) struct GlobalArgs {
     )]
     pub(crate) endpoints: String,
 
-    /// Use TLS, with the certificate in this directory: tls.crt, tls.key and ca.crt. `trimtab cert`
-    /// makes them
+    /// Enable TLS using the tls.crt, tls.key and ca.crt in this directory. Generate them with
+    /// `trimtab cert`
     #[arg(
         long,
         global = true,
@@ -54,7 +55,7 @@ pub(crate) struct GlobalArgs {
     )]
     pub(crate) tls: Option<String>,
 
-    /// Format of results: a table for people, JSON for scripts
+    /// Output format
     #[arg(
         long,
         short,
@@ -67,7 +68,7 @@ pub(crate) struct GlobalArgs {
     )]
     pub(crate) output: Format,
 
-    /// When to use colour; auto obeys NO_COLOR
+    /// When to use color; auto respects NO_COLOR
     #[arg(
         long,
         global = true,
@@ -77,8 +78,8 @@ pub(crate) struct GlobalArgs {
     )]
     pub(crate) color: Color,
 
-    /// How long to try, for example 10s. This includes the wait for callers [default:
-    /// 5s, 30s for changes, 130s with Eureka callers]
+    /// Overall timeout, such as 10s, including any wait for callers [default: 5s, 30s for changes,
+    /// 130s with Eureka callers]
     #[arg(
         long,
         global = true,
@@ -91,7 +92,7 @@ pub(crate) struct GlobalArgs {
 }
 
 impl GlobalArgs {
-    /// The directory of the certificate files. `None` if TLS is not used.
+    /// Returns the certificate directory, or `None` if TLS is disabled.
     pub(crate) fn tls_dir(&self) -> Option<&Path> {
         self.tls
             .as_deref()
@@ -99,12 +100,12 @@ impl GlobalArgs {
             .map(Path::new)
     }
 
-    /// Whether `--tls` was given without a directory.
+    /// Returns whether `--tls` was given without a directory.
     pub(crate) fn generates_certificates(&self) -> bool {
         self.tls.as_deref() == Some(NO_DIRECTORY)
     }
 
-    /// The replicas of the registry. Opens no connection yet.
+    /// Returns a handle to the registry's replicas without connecting to them.
     pub(crate) fn replicas(&self) -> Result<Replicas, CliError> {
         let replicas = Replicas::parse(&self.endpoints)?;
         Ok(match self.credentials()? {
@@ -113,7 +114,7 @@ impl GlobalArgs {
         })
     }
 
-    /// Loads the certificate files. Returns `None` if TLS is not used.
+    /// Loads the certificate files, or returns `None` if TLS is disabled.
     pub(crate) fn credentials(&self) -> Result<Option<Credentials>, CliError> {
         let Some(directory) = self.tls_dir() else {
             return Ok(None);
@@ -123,12 +124,12 @@ impl GlobalArgs {
         Ok(Some(credentials))
     }
 
-    /// A client of the registry, for a process that calls services or is an instance.
+    /// Builds a registry client for a process that acts as a caller or an instance.
     pub(crate) fn client(&self, name: impl Into<String>) -> Result<Client, CliError> {
         self.build_client(Client::builder().name(name))
     }
 
-    /// Adds the endpoints and the certificate of these flags to a client.
+    /// Builds `client` with the configured endpoints and certificate.
     pub(crate) fn build_client(
         &self,
         mut client: trimtab_client::ClientBuilder,
@@ -140,10 +141,10 @@ impl GlobalArgs {
     }
 }
 
-/// The author of a change, for the history.
+/// Flags that record who made a change and why.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AuthorArgs {
-    /// Reason, for the history
+    /// Reason to record in the history
     #[arg(
         long,
         default_value = "",
@@ -152,51 +153,51 @@ pub(crate) struct AuthorArgs {
     )]
     pub(crate) reason: String,
 
-    // Not a doc comment, because rustdoc would treat the bracket as a link.
+    // The help text isn't a doc comment because rustdoc would parse its brackets as a link.
     #[arg(
         long,
         env = "TRIMTAB_ACTOR",
         hide_env_values = true,
-        help = "Author, for the history [default: user@host]"
+        help = "Author to record in the history [default: user@host]"
     )]
     actor: Option<String>,
 }
 
 impl AuthorArgs {
-    /// Returns `--actor`, or the user and the host.
+    /// Returns `--actor`, defaulting to `user@host`.
     pub(crate) fn actor(&self) -> String {
         self.actor.clone().unwrap_or_else(default_actor)
     }
 }
 
-/// Flags of every change that `reroute` and `rollout` take as well.
+/// The subset of [`ChangeArgs`] that `reroute` and `rollout` also accept.
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "Options of every change")]
+#[command(next_help_heading = "Change options")]
 pub(crate) struct RecordArgs {
     #[command(flatten)]
     author: AuthorArgs,
 
-    /// Show what would happen, but change nothing
+    /// Preview the change without applying it
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
 
-/// Flags that every change takes.
+/// Flags shared by commands that change a service.
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "Options of every change")]
+#[command(next_help_heading = "Change options")]
 pub(crate) struct ChangeArgs {
     #[command(flatten)]
     record: RecordArgs,
 
-    /// Refuse the change if the route is no longer at this revision. For several services:
-    /// SERVICE=REVISION, once for each
+    /// Reject the change unless the route is still at this revision. When changing several
+    /// services, repeat the flag as SERVICE=REVISION
     #[arg(long, value_name = "REVISION")]
     expect_revision: Vec<ExpectedRevision>,
 
     #[command(flatten)]
     waiting: WaitingArgs,
 
-    /// Overrule the checks that refuse the change. Some cannot be overruled
+    /// Override the safety checks that reject this change. Not all checks can be overridden
     #[arg(long)]
     force: bool,
 
@@ -204,29 +205,29 @@ pub(crate) struct ChangeArgs {
     request_id: RequestIdArgs,
 }
 
-/// Whether a command waits.
+/// Flags that control whether a command waits for acks.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct WaitingArgs {
-    /// Return when every caller uses the change, including callers that must reconnect first.
+    /// Wait until every caller is using the change, including callers that need to reconnect first.
     /// This is the default
     #[arg(long, overrides_with = "no_wait")]
     wait: bool,
 
-    /// Return as soon as the change is made
+    /// Return as soon as the change is committed
     #[arg(long)]
     no_wait: bool,
 }
 
-/// The id that makes a change safe to repeat.
+/// The idempotency key that makes a change safe to retry.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RequestIdArgs {
-    /// Id of the change. A command that is repeated with the same id makes the change only once.
-    /// Each change needs its own id [default: random]
+    /// Idempotency key. Retrying with the same ID applies the change at most once, so use a unique
+    /// ID for each change [default: random]
     #[arg(long, value_name = "ID")]
     request_id: Option<String>,
 }
 
-/// The value of `--expect-revision`: a revision, with the service if several services are changed.
+/// A parsed `--expect-revision` value: `REVISION` or `SERVICE=REVISION`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ExpectedRevision {
     service: Option<String>,
@@ -234,7 +235,7 @@ struct ExpectedRevision {
 }
 
 impl RecordArgs {
-    /// Returns the options of one change, with the actor and a random request id.
+    /// Builds the options for one change, with a fresh random request ID.
     pub(crate) fn options(&self) -> ChangeOptions {
         ChangeOptions {
             actor: self.author.actor(),
@@ -258,7 +259,7 @@ impl RequestIdArgs {
         self.request_id.is_some()
     }
 
-    /// Replaces the request id of `options`, if `--request-id` was given.
+    /// Overrides the request ID in `options` if `--request-id` was given.
     pub(crate) fn apply(&self, options: ChangeOptions) -> ChangeOptions {
         ChangeOptions {
             request_id: self.request_id.clone().or(options.request_id),
@@ -268,7 +269,7 @@ impl RequestIdArgs {
 }
 
 impl ChangeArgs {
-    /// Returns the options, with the actor and the request id.
+    /// Builds the options for one change, including its actor and request ID.
     pub(crate) fn options(&self) -> ChangeOptions {
         ChangeOptions {
             force: self.force,
@@ -276,19 +277,20 @@ impl ChangeArgs {
         }
     }
 
-    /// Whether to wait for acks.
+    /// Returns whether to wait for acks.
     pub(crate) fn should_wait(&self) -> bool {
         !self.record.dry_run && self.waiting.should_wait()
     }
 
-    /// Whether another change may have replaced this change before its answer arrived. A request
-    /// that is repeated with the same `--request-id` gets the answer of the first attempt, however
-    /// old that attempt is.
+    /// Returns whether the response could describe a change that has since been overwritten.
+    ///
+    /// A retry with the same `--request-id` receives the first attempt's response, no matter how
+    /// long ago that attempt was made.
     pub(crate) fn may_be_replaced(&self) -> bool {
         !self.record.dry_run && self.request_id.is_set()
     }
 
-    /// Returns the expected route revision of each of `services`, in their order.
+    /// Returns the expected route revision for each of `services`, in the same order.
     pub(crate) fn expected_revisions(
         &self,
         services: &[&str],
@@ -303,7 +305,7 @@ impl ChangeArgs {
         Ok(expected)
     }
 
-    /// Like [`ChangeArgs::expected_revisions`], for a change of one service.
+    /// Like [`ChangeArgs::expected_revisions`], but for a single service.
     pub(crate) fn expected_revision(&self, service: &str) -> Result<Option<u64>, CliError> {
         let expected = self.expected_revisions(&[service])?;
         Ok(expected.first().copied().flatten())
@@ -317,7 +319,7 @@ impl ExpectedRevision {
         match (&self.service, services) {
             (None, [_]) => Ok(0),
             (None, _) => Err(usage(format!(
-                "--expect-revision {}: for several services, name the service, for example {}={}",
+                "--expect-revision {} is ambiguous with several services; specify one, as in {}={}",
                 self.revision,
                 services.first().copied().unwrap_or_default(),
                 self.revision
@@ -327,7 +329,7 @@ impl ExpectedRevision {
                 .position(|changed| changed == service)
                 .ok_or_else(|| {
                     usage(format!(
-                        "--expect-revision names {service}, which this command does not change"
+                        "--expect-revision refers to {service}, which this command does not change"
                     ))
                 }),
         }
@@ -344,12 +346,12 @@ impl FromStr for ExpectedRevision {
         };
         let revision = revision
             .parse()
-            .map_err(|_| format!("{revision:?} is not a revision: write a whole number"))?;
+            .map_err(|_| format!("invalid revision {revision:?}: expected a whole number"))?;
         Ok(Self { service, revision })
     }
 }
 
-/// Reads SERVICE GROUP, or SERVICE=GROUP for each of several services.
+/// Parses either `SERVICE GROUP` or a list of `SERVICE=GROUP` pairs.
 pub(crate) fn service_groups(operands: &[String]) -> Result<Vec<(&str, &str)>, CliError> {
     if let [service, group] = operands
         && !service.contains('=')
@@ -364,16 +366,16 @@ pub(crate) fn service_groups(operands: &[String]) -> Result<Vec<(&str, &str)>, C
             operand.split_once('=').ok_or_else(|| {
                 CliError::new(
                     ErrorReason::Usage,
-                    format!("{operand:?} is not SERVICE=GROUP, for example catalog=v42"),
+                    format!("invalid argument {operand:?}: expected SERVICE=GROUP, such as catalog=v42"),
                 )
-                .hint("for one service, write SERVICE GROUP")
+                .hint("for a single service, you can also use SERVICE GROUP")
             })
         })
         .collect()
 }
 
-/// Parses `--endpoints`. An empty value means the default, because compose files give unset
-/// variables an empty value.
+/// Parses `--endpoints`. An empty value selects the default, because Docker Compose expands unset
+/// variables to empty strings.
 fn endpoints(text: &str) -> Result<String, Infallible> {
     Ok(match text.trim() {
         "" => DEFAULT_ENDPOINT.to_owned(),
@@ -404,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn command_waits_unless_said_otherwise() {
+    fn changes_wait_by_default() {
         assert!(change(&[]).should_wait());
         assert!(change(&["--no-wait", "--wait"]).should_wait());
         assert!(!change(&["--no-wait"]).should_wait());
@@ -438,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn one_service_is_two_words_and_several_are_pairs() {
+    fn parses_single_service_and_service_group_pairs() {
         let pair = |service: &str, group: &str| (service.to_owned(), group.to_owned());
         assert_eq!(read(&["catalog", "v42"]).unwrap(), [pair("catalog", "v42")]);
         assert_eq!(read(&["catalog=v42"]).unwrap(), [pair("catalog", "v42")]);

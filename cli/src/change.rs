@@ -1,4 +1,4 @@
-//! Sends a change, prints the result, and waits until every caller uses it.
+//! The flow shared by commands that change a service: submit, print the result, wait for acks.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -20,14 +20,13 @@ use crate::output::{route, rules};
 use crate::replaced;
 use crate::wait;
 
-/// The note after a dry run.
+/// Note printed after a dry run.
 pub(crate) const DRY_RUN: &str = "dry run: nothing was changed";
 
-/// The maximum number of attempts to edit a route. An attempt fails if another change replaces the
-/// route between reading and writing.
+/// Maximum read-modify-write attempts when a route edit conflicts with concurrent changes.
 const ATTEMPTS_MAX: u32 = 10;
 
-/// The data that the results of all changes have.
+/// Fields common to every change response.
 pub(crate) trait Outcome: Serialize {
     fn revision(&self) -> u64;
     fn is_dry_run(&self) -> bool;
@@ -57,7 +56,7 @@ outcome!(
     TeardownResponse
 );
 
-/// The result of a change of routes.
+/// A response to a route change.
 pub(crate) trait RouteOutcome: Outcome {
     fn changes(&self) -> &[RouteChange];
 }
@@ -74,17 +73,18 @@ impl RouteOutcome for RollbackResponse {
     }
 }
 
-/// A change whose result was printed.
+/// A change that the registry has accepted and whose result has been printed.
 #[derive(Debug)]
 pub(crate) struct SubmittedChange<T> {
     pub(crate) outcome: T,
     pub(crate) sent_at: Instant,
-    /// Whether the command waits until all callers use the change.
+    /// Whether to wait for every caller to ack the change.
     pub(crate) should_wait: bool,
 }
 
-/// Sends a change and prints the result. The result is printed before the wait for callers, because
-/// the wait may fail or be interrupted.
+/// Submits a change and prints the result.
+///
+/// The result is printed before any wait for acks, which could fail or be interrupted.
 pub(crate) async fn submit<T: Outcome>(
     context: &Context,
     args: &ChangeArgs,
@@ -112,8 +112,9 @@ pub(crate) async fn submit<T: Outcome>(
 }
 
 impl<T: Outcome> SubmittedChange<T> {
-    /// Waits until the callers of `services` use the change, if the command has to wait. `check`
-    /// fails if another change has replaced this change.
+    /// Waits for the callers of `services` to ack the change, unless waiting is disabled.
+    ///
+    /// `check` must return an error if a later change has overwritten this one.
     pub(crate) async fn confirm(
         &self,
         context: &Context,
@@ -132,7 +133,7 @@ impl<T: Outcome> SubmittedChange<T> {
     }
 }
 
-/// Changes the routes of `services`.
+/// Submits a route change for `services`, prints it, and waits for acks if requested.
 pub(crate) async fn routes<T: RouteOutcome>(
     context: &Context,
     args: &ChangeArgs,
@@ -143,11 +144,11 @@ pub(crate) async fn routes<T: RouteOutcome>(
     let outcome = &submitted.outcome;
 
     if outcome.changes().is_empty() {
-        // If there is a warning, it already says why nothing changed.
+        // A warning would already explain why nothing changed.
         if outcome.warnings().is_empty() {
             context
                 .output
-                .note("nothing to change: the route is like this already");
+                .note("nothing to change: the route is already up to date");
         }
     } else if !submitted.should_wait && !outcome.is_dry_run() {
         context
@@ -159,7 +160,7 @@ pub(crate) async fn routes<T: RouteOutcome>(
     submitted.confirm(context, args, services, check).await
 }
 
-/// Like [`routes`], for new weights. `retry` allows weight for groups that were rolled back.
+/// Like [`routes`], but for a weight change. `retry` lets rolled-back groups receive weight again.
 pub(crate) async fn shift(
     context: &Context,
     args: &ChangeArgs,
@@ -177,8 +178,9 @@ pub(crate) async fn shift(
     routes(context, args, &services, send).await
 }
 
-/// Like [`shift`], for a change that `plan` derives from the current route. If the route changes in
-/// the meantime, the change is planned and sent again.
+/// Like [`shift`], but derives the change from the current route using `plan`.
+///
+/// If the route changes concurrently, the edit is recomputed and retried.
 pub(crate) async fn edit(
     context: &Context,
     args: &ChangeArgs,
@@ -204,7 +206,7 @@ pub(crate) async fn edit(
             shift.check_preserves(&current)?;
 
             match context.admin.shift(&[shift], &options).await {
-                // With `--expect-revision`, the user wants to hear of a conflict.
+                // With `--expect-revision`, a conflict must be reported rather than retried.
                 Err(Error::Conflict(_)) if expected.is_none() && attempts < ATTEMPTS_MAX => {
                     attempts += 1;
                 }
@@ -216,20 +218,21 @@ pub(crate) async fn edit(
     routes(context, args, &[service.to_owned()], send).await
 }
 
-/// Converts the error of a change. If the change may have been made, a hint names the request id
-/// with which it can be repeated safely.
+/// Converts a failed change into a [`CliError`].
+///
+/// If the change may have been applied, adds a hint with the request ID that makes a retry safe.
 pub(crate) fn error(error: Error, options: &ChangeOptions) -> CliError {
     let is_unknown = matches!(error, Error::UnknownOutcome { .. });
     let error = CliError::from(error);
     match &options.request_id {
         Some(id) if is_unknown && !options.dry_run => error.hint(format!(
-            "repeat the command with --request-id {id}: the change is then made only once"
+            "retry with --request-id {id} so that the change is applied at most once"
         )),
         _ => error,
     }
 }
 
-/// Shows the routes before and after these changes.
+/// Renders before-and-after tables for `changes`.
 pub(crate) fn tables(changes: &[RouteChange]) -> String {
     let tables: Vec<String> = changes.iter().map(change_table).collect();
     tables.join("\n")
@@ -243,7 +246,7 @@ fn change_table(change: &RouteChange) -> String {
     let rules_changed = before.rules != after.rules;
 
     let mut text = String::new();
-    // The weights are also shown if nothing differs, so that the text is never empty.
+    // Fall back to showing the weights when nothing differs, so the output is never empty.
     if before.weights != after.weights || (differences.is_empty() && !rules_changed) {
         text.push_str(&weight_table(change, before));
     }

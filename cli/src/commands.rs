@@ -1,4 +1,8 @@
-//! The commands of `trimtab`, one file each.
+//! The `trimtab` subcommands.
+//!
+//! Each module typically exports a clap argument struct, an `EXAMPLES` string that is appended to
+//! its `--help`, and a `run` function. Doc comments on arguments become help text, from which
+//! `docs/reference/commands.md` is generated.
 
 pub(crate) mod auth;
 pub(crate) mod canary;

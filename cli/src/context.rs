@@ -1,4 +1,4 @@
-//! The admin client, the output and the deadline of one command.
+//! Per-command state: the admin client, output format and timeout.
 
 use std::time::Duration;
 
@@ -10,31 +10,31 @@ use crate::args::{GlobalArgs, WAIT_DEFAULT};
 use crate::error::{CliError, no_quorum};
 use crate::output::{Format, Output};
 
-/// How long a request is retried after a long wait. A short outage of the registry must not end a
-/// command that has waited so long.
+/// How long to retry requests that follow a long wait, so that a brief registry outage doesn't fail
+/// a command that has nearly finished.
 const NEXT_CHANGE_TIMEOUT: Duration = Duration::from_secs(130);
 
-/// The warning about data from a replica without a leader.
-pub(crate) const STALE: &str = "the replica that answered has no leader: this may be old";
+/// Warning shown when data comes from a leaderless replica.
+pub(crate) const STALE: &str = "this data may be stale: the responding replica has no leader";
 
-/// Prints why a change takes long. The cause may be a wrong address.
+/// Logs why a change is being retried, so that mistakes such as a wrong address surface early.
 fn print_retry(format: Format, error: &Error) {
     let cause = no_quorum(error).unwrap_or_else(|| error.to_string());
-    Output::new(format).log_progress(&format!("{cause}; trying again"));
+    Output::new(format).log_progress(&format!("{cause}; retrying"));
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct Context {
     pub(crate) admin: AdminClient,
     pub(crate) output: Output,
-    /// Whether the connections to the registry have TLS.
+    /// Whether registry connections use TLS.
     pub(crate) uses_tls: bool,
     started: Instant,
     timeout: Option<Duration>,
 }
 
 impl Context {
-    /// Creates a context. It opens no connection yet.
+    /// Creates a context without connecting to the registry.
     pub(crate) fn new(global: &GlobalArgs, output: Output) -> Result<Self, CliError> {
         let mut admin = AdminClient::new(global.replicas()?).with_change_timeout(WAIT_DEFAULT);
         admin = if output.is_json() {
@@ -55,9 +55,10 @@ impl Context {
         })
     }
 
-    /// Returns a context whose time limit begins now, for a change that the command has waited for.
-    /// `--timeout` applies only if it is shorter than [`WAIT_DEFAULT`]. Otherwise the wait for
-    /// callers has its default, and requests are retried for [`NEXT_CHANGE_TIMEOUT`].
+    /// Returns a context with a fresh timeout, for follow-up work after a long wait.
+    ///
+    /// `--timeout` only carries over if it's shorter than [`WAIT_DEFAULT`]. In all other cases,
+    /// acks get the default wait and requests are retried for [`NEXT_CHANGE_TIMEOUT`].
     pub(crate) fn for_next_change(&self) -> Self {
         let limit = self.timeout.filter(|limit| *limit < WAIT_DEFAULT);
         Self {
@@ -71,25 +72,24 @@ impl Context {
         }
     }
 
-    /// Warns that the output may be old.
     pub(crate) fn warn_if_stale(&self, possibly_stale: bool) {
         if possibly_stale {
             self.output.warn(STALE);
         }
     }
 
-    /// The value of `--timeout`, if it was given.
+    /// Returns `--timeout`, if it was given.
     pub(crate) fn timeout(&self) -> Option<Duration> {
         self.timeout
     }
 
-    /// The remaining time to wait until all callers use a change.
+    /// Returns how much longer the command may wait.
     pub(crate) fn remaining_wait(&self) -> Duration {
         self.remaining_wait_with_extra(Duration::ZERO)
     }
 
-    /// Like [`Context::remaining_wait`], for a change that may take `extra` longer than others. If
-    /// `--timeout` was given, `extra` has no effect.
+    /// Like [`Context::remaining_wait`], but extends the default timeout by `extra`. An explicit
+    /// `--timeout` is never extended.
     pub(crate) fn remaining_wait_with_extra(&self, extra: Duration) -> Duration {
         let total = self.timeout.unwrap_or(WAIT_DEFAULT.saturating_add(extra));
         total.saturating_sub(self.started.elapsed())

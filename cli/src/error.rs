@@ -52,7 +52,7 @@ run exits with its program's exit code, 128 + the signal that killed the program
   126  the program cannot be executed (not_executable)
   127  the program does not exist (command_not_found)";
 
-/// For each field that the registry names when it refuses a value: the flag that sets it.
+/// Maps request fields in the registry's validation errors to the flags that set them.
 const FLAGS: [(&str, &str); 27] = [
     ("bake", "--bake"),
     ("canary.basis_points", "--share"),
@@ -83,13 +83,13 @@ const FLAGS: [(&str, &str); 27] = [
     ("ttl", "--ttl"),
 ];
 
-/// An error of a command.
+/// A user-facing error, with optional hints and a reason that determines the exit code.
 #[derive(Debug)]
 pub(crate) struct CliError {
     reason: ErrorReason,
     message: String,
     hints: Vec<String>,
-    /// An additional field of the JSON form: its name and its value.
+    /// Name and value of an extra top-level field in JSON output.
     report: Option<(&'static str, Value)>,
 }
 
@@ -165,20 +165,20 @@ impl CliError {
         Self::new(ErrorReason::InvalidArgument, error.to_string())
     }
 
-    /// Adds a hint about what to do.
+    /// Appends a suggested next step.
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hints.push(hint.into());
         self
     }
 
-    /// Adds data that the JSON form contains beside the error.
+    /// Attaches `report` to the JSON output, next to the `error` field.
     pub(crate) fn report(mut self, name: &'static str, report: &impl Serialize) -> Self {
         self.report = Some((name, json!(report)));
         self
     }
 
-    /// Translates a refusal into the terms of the command line. The registry names fields of the
-    /// request, but the user knows only the flags that set them.
+    /// Rewrites a rejection to refer to flags instead of request fields, and suggests any flags
+    /// that override it.
     fn map_fields_to_flags(&mut self, details: &ErrorDetails) {
         let rejected_field = details.field.as_deref();
         if let Some((field, flag)) = FLAGS
@@ -192,7 +192,7 @@ impl CliError {
         let overrides: Vec<String> = details.overrides.iter().map(flag).collect();
         if !overrides.is_empty() {
             self.hints
-                .push(format!("to do it anyway, use {}", overrides.join(" or ")));
+                .push(format!("to override, use {}", overrides.join(" or ")));
         }
     }
 
@@ -204,7 +204,7 @@ impl CliError {
         &self.message
     }
 
-    /// Returns one line for the cause, and one line for each hint.
+    /// Formats the error message, followed by one line per hint.
     pub(crate) fn to_text(&self) -> String {
         let mut text = format!("error: {}", self.message);
         for hint in &self.hints {
@@ -238,8 +238,8 @@ impl CliError {
     }
 }
 
-/// Returns the message of a replica that has no quorum, if one answered. That message explains the
-/// whole failure, so the errors of the other replicas are left out.
+/// Returns the "no quorum" message if any replica reported one. It explains the whole failure, so
+/// other replicas' errors are omitted.
 pub(crate) fn no_quorum(error: &Error) -> Option<String> {
     let Error::Unavailable { errors, .. } = error else {
         return None;
@@ -266,7 +266,7 @@ fn reason_for(error: &Error) -> ErrorReason {
     }
 }
 
-/// Returns advice for an error that is caused by the connection to the replicas.
+/// Returns a hint for connection and authentication errors.
 fn connection_hint(error: &Error) -> Option<&'static str> {
     match error {
         Error::Unauthenticated { errors, .. } => {
@@ -275,16 +275,18 @@ fn connection_hint(error: &Error) -> Option<&'static str> {
                 .iter()
                 .any(|failure| failure.reason == Some(Reason::TlsRequired));
             if needs_tls {
-                Some("or name the directory of your certificate with --tls")
+                Some("you can also pass your certificate directory with --tls")
             } else {
-                Some("`trimtab cert show` shows the certificate that this command uses")
+                Some("to inspect your certificate, run `trimtab cert show`")
             }
         }
         Error::Unavailable { .. } if no_quorum(error).is_some() => Some(
-            "calls continue. Start the replicas that are down, with their own data directories; `trimtab cluster status` shows them",
+            "traffic is still flowing. Find the replicas that are down with `trimtab cluster \
+             status`, and restart them with their existing data directories",
         ),
         Error::Unavailable { .. } => {
-            Some("are the replicas running? Name them with --endpoints or TRIMTAB_ENDPOINTS")
+            Some("check that the replicas are running, and that --endpoints or TRIMTAB_ENDPOINTS \
+                 points to them")
         }
         _ => None,
     }

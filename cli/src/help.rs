@@ -1,14 +1,14 @@
-//! Groups the commands by task in `trimtab --help`. clap has headings only for flags.
+//! Groups commands by task in `trimtab --help`, since clap only supports headings for flags.
 
 use clap::Command;
 
-/// The commands that are used most. They are shown with their descriptions.
+/// The most common commands, which are listed with their descriptions.
 const PRIMARY_COMMANDS: &str = "demo run xds check status console rollout rollback teardown";
 
-/// The other commands, by task. Only their names are shown.
+/// The remaining commands, grouped by task and listed by name only.
 const COMMAND_GROUPS: &[(&str, &str)] = &[
     (
-        "Move calls by hand:",
+        "Manage traffic:",
         "canary, bake, switch, shift, rules, policy, instance",
     ),
     ("Inspect:", "services, history, resolve, watch"),
@@ -20,11 +20,13 @@ const COMMAND_GROUPS: &[(&str, &str)] = &[
     ("For scripts:", "exit-codes, completions"),
 ];
 
-/// The width of the column with the titles of [`COMMAND_GROUPS`].
+/// Width of the title column for [`COMMAND_GROUPS`].
 const TITLE_WIDTH: usize = 21;
 
-/// Sets the help template. The template leaves out the options, so that the text fits a screen. The
-/// help of each command lists the options.
+/// Sets the top-level help template.
+///
+/// Global options are omitted so that the help fits on one screen. Each subcommand's help lists
+/// them.
 pub(crate) fn with_groups(command: Command) -> Command {
     let styles = command.get_styles();
     let heading = styles.get_header();

@@ -1,4 +1,4 @@
-//! Writes log lines to stderr, through its queue.
+//! Sets up non-blocking logging to stderr.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -11,24 +11,23 @@ use tracing_subscriber::{Layer, fmt};
 use crate::error::{CliError, ErrorReason};
 use crate::output::{queue, to_stderr};
 
-/// The log filter for libraries. The DNS library (all names begin with `hickory`) and `h2` log each
-/// invalid request, so a client could fill the disk.
+/// Silences `h2` and the `hickory` DNS crates, which log every invalid request and would let a
+/// client fill the disk.
 const LIBRARY_DIRECTIVES: &str = "hickory=off,h2=error";
 
-/// The form of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
     Text,
     Json,
 }
 
-/// Starts to write log lines. TRIMTAB_LOG selects them. If it is not set, `default` does.
+/// Initializes logging with the filter in `TRIMTAB_LOG`, or `default` if it's unset.
 ///
-/// This also starts the output queues. So neither log lines nor the other lines of the command wait
-/// for their stream.
+/// Also starts the output queues, after which neither logs nor command output block on a slow
+/// reader.
 ///
 /// # Errors
-/// TRIMTAB_LOG is not valid, or the system allows no more threads.
+/// Fails if `TRIMTAB_LOG` is invalid or the writer threads can't be spawned.
 pub(crate) fn start(default: &str, format: LogFormat) -> Result<(), CliError> {
     let from_env = std::env::var("TRIMTAB_LOG").unwrap_or_default();
     let directives = if from_env.is_empty() {
@@ -41,7 +40,7 @@ pub(crate) fn start(default: &str, format: LogFormat) -> Result<(), CliError> {
         .map_err(|error| {
             CliError::new(
                 ErrorReason::InvalidArgument,
-                format!("TRIMTAB_LOG is {directives:?}: {error}"),
+                format!("invalid TRIMTAB_LOG {directives:?}: {error}"),
             )
         })?;
 
@@ -60,7 +59,7 @@ pub(crate) fn start(default: &str, format: LogFormat) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Passes log lines to stderr. The subscriber writes each line with one call.
+/// Forwards logs to stderr. Relies on the subscriber making one `write` call per line.
 struct LogWriter;
 
 impl Write for LogWriter {

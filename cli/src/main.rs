@@ -1,4 +1,13 @@
-//! The `trimtab` command: parses the command line, runs one command, and exits with its code.
+//! The `trimtab` binary: the registry server, the instance supervisor and the operator CLI.
+//!
+//! `main` parses the command line and dispatches to a module in `commands`. Most commands take a
+//! `Context`, which bundles the admin client, output format and timeout. Those that modify a
+//! service go through `change`, which submits the request, prints the result and waits for acks.
+//!
+//! Scripts rely on two conventions:
+//!
+//! - stdout carries only results. Progress, warnings and errors go to stderr (see `output`).
+//! - Commands fail by returning a `CliError`, whose reason determines the exit code (see `error`).
 
 mod actor;
 mod args;
@@ -38,12 +47,11 @@ use crate::context::Context;
 use crate::error::{CliError, EXIT_CODES_HELP};
 use crate::output::{Output, heartbeat, queue};
 
-/// With mimalloc, a registration takes about a tenth less processor time than with the allocator of
-/// the system.
+/// mimalloc uses about 10% less CPU per registration than the system allocator.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-/// A service registry that moves calls to a new release, and back if it is worse
+/// A service registry with weighted routing and automatic canary rollback
 #[derive(Debug, Parser)]
 #[command(name = "trimtab", version, max_term_width = 100)]
 struct Cli {
@@ -56,41 +64,41 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a replica of the registry
+    /// Run a registry replica
     #[command(after_help = serve::EXAMPLES)]
     Serve(Box<serve::ServeCommand>),
-    /// Show alarms, and the calls that each release gets
+    /// Show alarms and the traffic that each release receives
     #[command(after_help = status::EXAMPLES)]
     Status(status::StatusArgs),
-    /// Verify a setup, and say how to repair what is wrong
+    /// Diagnose setup problems and suggest fixes
     #[command(after_help = check::EXAMPLES)]
     Check(check::CheckArgs),
     /// Open the web console in a browser
     #[command(after_help = console::EXAMPLES)]
     Console(console::ConsoleArgs),
-    /// List the services
+    /// List services
     #[command(after_help = services::EXAMPLES)]
     Services,
-    /// Show the route and the instances that callers see
+    /// Show a service's route and instances as callers see them
     #[command(after_help = resolve::EXAMPLES)]
     Resolve(resolve::ResolveArgs),
-    /// Print each change that callers see
+    /// Stream changes to a service as callers see them
     #[command(after_help = watch::EXAMPLES)]
     Watch(watch::WatchArgs),
-    /// Register an instance until Ctrl-C, to try things
+    /// Register an instance until Ctrl-C, for testing
     #[command(after_help = register::EXAMPLES)]
     Register(register::RegisterArgs),
-    /// Run a program as an instance, which is registered while it is ready
+    /// Run an application and register it as an instance
     #[cfg(unix)]
     #[command(after_help = run_command::EXAMPLES)]
     Run(run_command::RunArgs),
     /// Wait until a group has enough ready instances
     #[command(after_help = wait_command::EXAMPLES)]
     Wait(wait_command::WaitArgs),
-    /// Ship a release in steps, and roll it back if it is worse
+    /// Roll out a release in steps, with automatic rollback
     #[command(after_help = rollout::EXAMPLES)]
     Rollout(rollout::RolloutArgs),
-    /// Give one group a share of the calls to try it
+    /// Send a share of traffic to a new release
     #[command(after_help = canary::EXAMPLES)]
     Canary(canary::CanaryArgs),
     /// Analyze a release at its current share, and roll it back if it's worse
@@ -99,61 +107,61 @@ enum Command {
     /// Set the weights of a service's groups
     #[command(after_help = shift::EXAMPLES)]
     Shift(shift::ShiftArgs),
-    /// Send all calls to one group, of one service or of several at once
+    /// Send all traffic to one group, for one or more services
     #[command(after_help = switch::EXAMPLES)]
     Switch(switch::SwitchArgs),
-    /// After a restore, send calls to the groups that run now
+    /// Route traffic to the groups that are running after a restore
     #[command(after_help = reroute::EXAMPLES)]
     Reroute(reroute::RerouteArgs),
-    /// Show or change the rules that send calls to a group by header, cookie or path
+    /// Show or change the rules that route requests by header, cookie or path
     #[command(after_help = rules::EXAMPLES)]
     Rules(rules::RulesArgs),
-    /// Show or change how callers choose instances
+    /// Show or change a service's load balancing policy
     #[command(after_help = policy::EXAMPLES)]
     Policy(policy::PolicyArgs),
-    /// Take a release back, or restore an earlier route
+    /// Roll back a release, or restore an earlier route
     #[command(after_help = rollback::EXAMPLES)]
     Rollback(rollback::RollbackArgs),
-    /// Stop the instances of a group that gets no calls
+    /// Retire a group that no longer receives traffic
     #[command(after_help = teardown::EXAMPLES)]
     Teardown(teardown::TeardownArgs),
-    /// Show changes with time, author and reason
+    /// Show a service's change history
     #[command(after_help = history::EXAMPLES)]
     History(history::HistoryArgs),
-    /// Remove services without instances
+    /// Delete services that have no instances
     #[command(after_help = forget::EXAMPLES)]
     Forget(forget::ForgetArgs),
     /// Drain one instance or change its capacity
     #[command(after_help = instance::EXAMPLES)]
     Instance(instance::InstanceArgs),
-    /// List the Kubernetes clusters that send instances, and allow their namespaces
+    /// Manage the Kubernetes clusters and namespaces that provide instances
     #[command(after_help = source::EXAMPLES)]
     Source(source::SourceArgs),
-    /// Import services from another region, as a last resort for their calls
+    /// Import services from another region for failover
     #[command(after_help = link::EXAMPLES)]
     Link(link::LinkArgs),
-    /// Show and change the replicas of the registry
+    /// Inspect and manage the registry's replicas
     #[command(after_help = cluster::EXAMPLES)]
     Cluster(cluster::ClusterArgs),
-    /// Make and show certificates
+    /// Issue and inspect TLS certificates
     #[command(after_help = cert::EXAMPLES)]
     Cert(cert::CertArgs),
-    /// List the clients of the registry, and revoke identities
+    /// List the registry's clients, and revoke identities
     #[command(after_help = auth::EXAMPLES)]
     Auth(auth::AuthArgs),
-    /// Connect gRPC's own xDS clients and Envoy
+    /// Generate configuration for gRPC xDS clients and Envoy
     #[command(after_help = xds::EXAMPLES)]
     Xds(xds::XdsArgs),
-    /// Save the state of the registry, inspect it, and restore it
+    /// Save, inspect and restore registry snapshots
     #[command(after_help = snapshot::EXAMPLES)]
     Snapshot(snapshot::SnapshotArgs),
-    /// Watch a small shop ship good and bad releases, on this machine
+    /// Run a local demo that rolls out good and bad releases
     #[command(after_help = demo::EXAMPLES)]
     Demo(demo::DemoArgs),
     /// List exit codes and JSON error reasons
     #[command(after_help = format!("{EXIT_CODES_HELP}\n\nExamples:\n  trimtab exit-codes"))]
     ExitCodes,
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     #[command(after_help = completions::EXAMPLES)]
     Completions(completions::CompletionsArgs),
     /// Write the man pages to a directory
@@ -162,8 +170,10 @@ enum Command {
 }
 
 impl Command {
-    /// Whether the command reads or changes the registry as an operator. A command that runs an
-    /// instance skips the check, because the instance must start even with mixed endpoints.
+    /// Returns whether to verify that all endpoints belong to one cluster before running.
+    ///
+    /// Only operator commands are checked. Instances must be able to start even with mixed
+    /// endpoints.
     fn needs_same_cluster_check(&self) -> bool {
         match self {
             Self::Serve(_)
@@ -200,7 +210,7 @@ fn main() -> process::ExitCode {
     code
 }
 
-/// Runs a command, and prints its error.
+/// Runs a command, prints any error, and returns the exit code.
 fn run_to_completion(
     output: Output,
     runtime: io::Result<Runtime>,
@@ -223,15 +233,13 @@ fn run_to_completion(
     }
 }
 
-/// Runs the command. The exit code is 0, or the exit code of the program that `trimtab run`
-/// started.
+/// Runs the selected command. On success, returns 0, or the child's exit code for `trimtab run`.
 async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliError> {
     if cli.command.needs_same_cluster_check() {
         same_cluster::check(&cli.global).await?;
     }
 
-    // The context is created on demand, so a command that sends no request to the registry also
-    // works with invalid endpoints.
+    // Create the context lazily, so that offline commands work even with invalid endpoints.
     let context = || Context::new(&cli.global, output);
     match &cli.command {
         Command::Serve(command) => serve::run(command, &cli.global, output).await,
@@ -283,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn every_verb_teaches_by_example() {
+    fn every_command_has_an_example() {
         for verb in Cli::command().get_subcommands() {
             let help = verb.get_after_help().map(ToString::to_string);
             assert!(

@@ -1,4 +1,8 @@
-//! Writes results to stdout as a table or JSON, and everything else to stderr.
+//! Terminal and JSON output.
+//!
+//! Results go to stdout and everything else goes to stderr, so stdout stays parseable with
+//! `--output json`. Commands pass [`Output`] a serializable value and a function that renders it as
+//! text. Writes block unless a long-running command has started the [`queue`].
 
 pub(crate) mod alarm;
 pub(crate) mod format;
@@ -20,22 +24,22 @@ use crate::error::{CliError, ErrorReason};
 use crate::output::live::LiveRegion;
 use crate::output::table::{BAD, DIM, NOTICE};
 
-/// The form of results and errors.
+/// Output format for results and errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Format {
-    // For people.
+    // Human-readable text. The variants avoid doc comments, which would switch clap to its much
+    // longer help layout.
     Table,
-    // For scripts: one document, or one document in each line if there are many. These are not doc
-    // comments, because they would double the length of the help.
+    // A single document, or one per line for streaming commands.
     Json,
 }
 
-/// When to use colour.
+/// When to use color.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Color {
-    // On a terminal, unless NO_COLOR is set.
+    // Use color on a terminal, unless `NO_COLOR` is set.
     Auto,
-    // Even if the output is a pipe.
+    // Use color even when output is piped.
     Always,
     Never,
 }
@@ -72,12 +76,12 @@ impl Output {
         self.format == Format::Json
     }
 
-    /// Whether stderr is a terminal.
+    /// Returns whether stderr is a terminal.
     pub(crate) fn is_interactive(self) -> bool {
         self.interactive
     }
 
-    /// Prints a single result: `value` as JSON, or the text that `table` returns.
+    /// Prints a command's result, either as JSON or rendered by `table`.
     pub(crate) fn result<T: Serialize>(
         self,
         value: &T,
@@ -89,7 +93,7 @@ impl Output {
         }
     }
 
-    /// Prints one of many results: a line of JSON, or the text that `text` returns.
+    /// Prints one item in a stream of results, either as a JSON line or rendered by `text`.
     pub(crate) fn line<T: Serialize>(
         self,
         value: &T,
@@ -101,8 +105,9 @@ impl Output {
         }
     }
 
-    /// Prints text to stdout in any format. If the reader has closed the pipe, the command still
-    /// continues, because its exit code may depend on a wait or a check that follows.
+    /// Prints text to stdout regardless of the output format.
+    ///
+    /// A broken pipe is ignored, because the exit code may depend on a later wait or check.
     pub(crate) fn text(self, text: &str) -> Result<(), CliError> {
         match to_stdout(text) {
             Err(error) if error.reason() == ErrorReason::BrokenPipe => Ok(()),
@@ -110,16 +115,15 @@ impl Output {
         }
     }
 
-    /// Prints text to stdout in place of the text that `live` drew last. Without a terminal, the
-    /// earlier text cannot be erased, so the new text follows it.
+    /// Replaces the text in `live` with `text`, or appends it if stdout isn't a terminal.
     pub(crate) fn redraw(self, live: &mut LiveRegion, text: &str) -> Result<(), CliError> {
         let size = terminal_size::terminal_size_of(io::stdout());
         let Some((_, terminal_size::Height(height))) = size else {
             return to_stdout(text);
         };
 
-        // Lines that scroll off the screen could not be erased again. So the text is cut to the
-        // height of the terminal, less one line for the cursor.
+        // Lines that scroll off the screen can't be erased, so truncate to the terminal's height,
+        // leaving one line for the cursor.
         let lines_max = usize::from(height).saturating_sub(1);
         let text: String = text.split_inclusive('\n').take(lines_max).collect();
 
@@ -128,7 +132,7 @@ impl Output {
         Ok(())
     }
 
-    /// Prints a note for people. It is not printed with JSON.
+    /// Prints a note to stderr. Suppressed in JSON mode.
     pub(crate) fn note(self, text: &str) {
         if self.is_json() {
             return;
@@ -136,8 +140,8 @@ impl Output {
         to_stderr(&format!("{DIM}{text}{DIM:#}\n"));
     }
 
-    /// Prints how a wait for the result ended. This goes to stderr, because the result must be the
-    /// only document on stdout.
+    /// Prints the outcome of a wait to stderr, so that the result remains the only document on
+    /// stdout.
     pub(crate) fn final_report<T: Serialize>(self, name: &str, report: &T, text: &str) {
         match self.format {
             Format::Table => self.note(text),
@@ -145,7 +149,7 @@ impl Output {
         }
     }
 
-    /// Prints a line to stderr without changes, in any format.
+    /// Prints a line to stderr verbatim, regardless of the output format.
     pub(crate) fn event(self, text: &str) {
         to_stderr(&format!("{text}\n"));
     }
@@ -158,7 +162,7 @@ impl Output {
         }
     }
 
-    /// Prints the warnings of a result. A JSON result already contains them.
+    /// Prints a result's warnings. Suppressed in JSON mode, where the result includes them.
     pub(crate) fn warnings(self, warnings: &[String]) {
         if self.is_json() {
             return;
@@ -185,7 +189,7 @@ impl Output {
 
     fn draw_progress(self, text: &str) {
         if self.interactive {
-            // This bypasses the colour filter, which would remove the control sequence.
+            // Bypass `anstream`, which would strip the control sequence when color is off.
             let mut stderr = io::stderr().lock();
             let _ = write!(stderr, "\r\u{1b}[2K{text}").and_then(|()| stderr.flush());
         }
@@ -195,7 +199,7 @@ impl Output {
         self.progress("");
     }
 
-    /// Prints an error. Prints nothing if the reader of stdout closed the pipe.
+    /// Prints an error to stderr, unless it's a broken pipe on stdout.
     pub(crate) fn error(self, error: &CliError) {
         if error.reason() == ErrorReason::BrokenPipe {
             return;
@@ -217,11 +221,11 @@ fn to_json<T: Serialize>(value: &T, pretty: bool) -> Result<String, CliError> {
         serde_json::to_string(value)
     };
     result
-        .map_err(|error| CliError::new(ErrorReason::Failed, format!("cannot write JSON: {error}")))
+        .map_err(|error| CliError::new(ErrorReason::Failed, format!("failed to serialize JSON: {error}")))
 }
 
-/// Writes to stdout. A closed pipe becomes [`ErrorReason::BrokenPipe`], so that
-/// `trimtab watch ... | head` ends without an error message.
+/// Writes to stdout. A closed pipe maps to [`ErrorReason::BrokenPipe`], so that
+/// `trimtab watch ... | head` exits silently.
 fn to_stdout(text: &str) -> Result<(), CliError> {
     if let Some(queue) = queue::STDOUT.get() {
         queue.push(text.as_bytes());
@@ -240,7 +244,7 @@ fn to_stdout(text: &str) -> Result<(), CliError> {
     }
 }
 
-/// Writes to stderr. Errors are ignored, because there is no other place to report them.
+/// Writes to stderr, ignoring errors because there is nowhere else to report them.
 pub(crate) fn to_stderr(text: &str) {
     if let Some(queue) = queue::STDERR.get() {
         return queue.push(text.as_bytes());

@@ -1,4 +1,4 @@
-//! Shows a result again and again, for `--watch`.
+//! Periodically refreshes a command's output for `--watch`.
 
 use std::time::Duration;
 
@@ -12,11 +12,10 @@ use crate::error::CliError;
 use crate::output::live::LiveRegion;
 use crate::output::table::{BAD, wrapped};
 
-/// The interval between requests.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shows the result of `fetch` every second. While the registry is unavailable, the last known
-/// result stays.
+/// Displays the result of `fetch` every second, keeping the last result on screen while the
+/// registry is unavailable.
 pub(crate) async fn every_second<T: Serialize>(
     context: &Context,
     fetch: impl AsyncFn(&AdminClient) -> Result<T, Error>,
@@ -27,7 +26,7 @@ pub(crate) async fn every_second<T: Serialize>(
     let mut last = String::new();
 
     loop {
-        // Each request has the whole time of `--timeout`.
+        // `--timeout` applies to each refresh rather than to the whole command.
         let mut admin = context.admin.clone();
         if let Some(timeout) = context.timeout() {
             admin = admin.with_total_timeout(timeout);
@@ -43,7 +42,7 @@ pub(crate) async fn every_second<T: Serialize>(
                 output.warn(&error.to_string());
             }
             Err(error) if error.is_transient() => {
-                let alarm = wrapped("alarm:", BAD, &format!("this may be old: {error}"));
+                let alarm = wrapped("alarm:", BAD, &format!("this data may be stale: {error}"));
                 output.redraw(&mut live, &(alarm + &last))?;
             }
             Err(error) => return Err(error.into()),

@@ -1,4 +1,4 @@
-//! Flags of the commands that register an instance.
+//! Flags shared by commands that register an instance.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -11,42 +11,44 @@ use crate::args::duration;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RegistrationArgs {
-    /// Unique within the service. A drain by an operator belongs to the id, also after a restart in
-    /// the same group [default: the address]
+    /// Instance ID, unique within the service. Operator drains are tied to the ID and survive
+    /// restarts in the same group [default: the address]
     #[arg(long)]
     pub(crate) id: Option<String>,
 
-    /// Its failure domain
+    /// Zone (failure domain) that the instance runs in
     #[arg(long)]
     pub(crate) zone: Option<String>,
 
-    /// Its weight within its group, 1 to 10,000 [default: 100]
+    /// Relative weight within the group, from 1 to 10,000 [default: 100]
     #[arg(long, value_name = "N")]
     capacity: Option<u32>,
 
-    /// Data for callers. Can be given several times
+    /// Metadata to expose to callers. Can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     metadata: Vec<(String, String)>,
 
-    /// What it speaks: http1 or http2. Envoy converts each request to it [default: the version of
-    /// each request]
+    /// Protocol that the instance serves, http1 or http2. Envoy converts requests to match
+    /// [default: keep each request's protocol]
     #[arg(long, value_parser = protocol)]
     protocol: Option<Protocol>,
 
-    /// Its Prometheus endpoint, such as /metrics or :9090/metrics. Rollouts also judge it by these
+    /// Prometheus endpoint to scrape for canary analysis, such as /metrics or :9090/metrics
     #[arg(long, value_name = "[:PORT]/PATH", value_parser = metrics)]
     pub(crate) metrics: Option<String>,
 
-    /// How long it stays registered without keepalives, 3s to 10m [default: 15s]
+    /// How long the instance stays registered without keepalives, from 3s to 10m [default: 15s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     ttl: Option<Duration>,
 
-    /// It serves TLS with the certificate of --tls. Callers accept only this identity there
+    /// Declare that the instance serves TLS with the --tls certificate. Callers will reject any
+    /// other identity
     #[arg(long)]
     pub(crate) serves_tls: bool,
 }
 
-/// Limits of the registry, checked before the program is started.
+/// This limit and those below mirror the registry's, so that bad flags fail before the application
+/// starts.
 const NAME_BYTES_MAX: usize = 63;
 const ID_BYTES_MAX: usize = 253;
 const CAPACITY: RangeInclusive<u32> = 1..=10_000;
@@ -56,35 +58,35 @@ const TTL: RangeInclusive<Duration> = Duration::from_secs(3)..=Duration::from_se
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InvalidFlag {
     #[error(
-        "{flag} {name:?} must be 1 to {NAME_BYTES_MAX} of [a-z0-9_-], \
-         starting and ending with a letter or digit, and not trimtab"
+        "{flag} {name:?} must be 1 to {NAME_BYTES_MAX} characters from [a-z0-9_-], start and end \
+         with a letter or digit, and not be the reserved name trimtab"
     )]
     Service { flag: &'static str, name: String },
     #[error(
-        "{flag} {value:?} must be 1 to {bytes_max} of [A-Za-z0-9._-], \
-         starting and ending with a letter or digit"
+        "{flag} {value:?} must be 1 to {bytes_max} characters from [A-Za-z0-9._-], starting and \
+         ending with a letter or digit"
     )]
     Name {
         flag: &'static str,
         value: String,
         bytes_max: usize,
     },
-    #[error("--capacity {capacity} must be 1 to 10000")]
+    #[error("--capacity {capacity} must be between 1 and 10000")]
     Capacity { capacity: u32 },
-    #[error("--ttl {} must be 3s to 10m", humantime::format_duration(*.ttl))]
+    #[error("--ttl {} must be between 3s and 10m", humantime::format_duration(*.ttl))]
     Ttl { ttl: Duration },
 }
 
 impl RegistrationArgs {
-    /// Checks the names and limits. The registry checks them again later.
+    /// Validates names and limits locally. The registry validates them again on registration.
     ///
     /// # Errors
-    /// The message has the flag, its value and the rule.
+    /// Returns the first invalid flag, with its value and the rule that it violates.
     pub(crate) fn check(&self, service: &str, group: &str) -> Result<(), InvalidFlag> {
         check_service("--service", service)?;
         check_name("--group", group, NAME_BYTES_MAX)?;
 
-        // An id with a colon is an address, to which the rules for names do not apply.
+        // An ID containing a colon is an address, which is exempt from the naming rules.
         if let Some(id) = self.id.as_ref().filter(|id| !id.contains(':')) {
             check_name("--id", id, ID_BYTES_MAX)?;
         }
@@ -133,7 +135,7 @@ impl RegistrationArgs {
     }
 }
 
-/// Checks that a service can have this name. `flag` names it in the error.
+/// Validates a service name. `flag` identifies the argument in the error message.
 pub(crate) fn check_service(flag: &'static str, name: &str) -> Result<(), InvalidFlag> {
     let is_plain = !name.contains(|c: char| c == '.' || c.is_ascii_uppercase());
     if is_name(name, NAME_BYTES_MAX) && is_plain && name != "trimtab" {
@@ -185,5 +187,5 @@ fn pair(text: &str) -> Result<(String, String), String> {
     text.split_once('=')
         .filter(|(key, _)| !key.is_empty())
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
-        .ok_or_else(|| format!("{text:?} is not KEY=VALUE, for example build=1234"))
+        .ok_or_else(|| format!("expected KEY=VALUE, such as build=1234, but got {text:?}"))
 }

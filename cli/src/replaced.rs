@@ -1,4 +1,4 @@
-//! Checks whether another change has replaced a change.
+//! Detects when a command's change has been overwritten by a later one.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use crate::error::{CliError, ErrorReason};
 use crate::output::format::author;
 use crate::output::rules;
 
-/// The time limit of the check. It also applies if the time of the command is over.
+/// Timeout for the check, which runs even after the command's own timeout has expired.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Checks that the route of each service is still the route that the change of `revision` made.
+/// Checks that the change made at `revision` is still in effect for each service.
 ///
 /// # Errors
-/// Another change has replaced the route. The message names that change.
+/// Returns [`ErrorReason::Replaced`], identifying the change that overwrote it.
 pub(crate) async fn check_routes(
     context: &Context,
     services: &[String],
@@ -23,28 +23,28 @@ pub(crate) async fn check_routes(
 ) -> Result<(), CliError> {
     let admin = context.admin.clone().with_timeout(CHECK_TIMEOUT);
     for service in services {
-        // The service may be deleted, or no replica may answer. Neither shows that the change was
-        // replaced, so the service is skipped.
+        // A deleted service or an unreachable registry is no evidence that the change was
+        // overwritten.
         let Ok(history) = admin.history(service, None).await else {
             continue;
         };
         if let Some(newer) = replacement(&history.changes, revision) {
             let message = format!(
-                "the change of {service} was made, and is replaced by revision {}: {}{}",
+                "the change to {service} was applied, then replaced by revision {}: {}{}",
                 newer.revision,
                 newer.kind(),
                 author(context.uses_tls, &newer.identity, &newer.actor, "")
             );
-            let hint = format!("`trimtab history {service}` shows both");
+            let hint = format!("to see both changes, run `trimtab history {service}`");
             return Err(CliError::new(ErrorReason::Replaced, message).hint(hint));
         }
     }
     Ok(())
 }
 
-/// Returns the change that replaced the settings of the change of `revision`: its weights, or else
-/// the rules that it added or removed, or else its policy. Returns `None` while these settings are
-/// in effect. The history begins with the newest change.
+/// Returns the change that overwrote the one at `revision`, or `None` if it's still in effect.
+///
+/// `history` must be ordered newest first.
 fn replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
     let position = history
         .iter()
@@ -52,15 +52,18 @@ fn replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
     let (newer, older) = history.split_at(position);
     let original = older.first()?;
 
-    // Only the newest route decides whether the settings are in effect, because a later change may
-    // have restored them. If they are not, the oldest change that replaced them is named.
+    // Check the newest route first, since a later change may have restored the settings. If it
+    // hasn't, report the earliest change that overwrote them.
     if !replaces(newer.first()?, original) {
         return None;
     }
     newer.iter().rev().find(|later| replaces(later, original))
 }
 
-/// Whether the route after `later` lacks the settings that `original` has changed.
+/// Returns whether `later` leaves the route without the settings that `original` applied.
+///
+/// Compares only the first part that `original` changed, in this order: weights, added or removed
+/// rules, policy.
 fn replaces(later: &RouteChange, original: &RouteChange) -> bool {
     let intended = original.after();
     let now = later.after();
@@ -84,8 +87,7 @@ mod tests {
 
     use trimtab_proto::v1::{GroupWeight, Route, RoutePolicy};
 
-    /// Creates a history. Each entry has a revision, the group that gets all calls, and the size of
-    /// subsets.
+    /// Builds a history from `(revision, group with all traffic, subset size)` entries.
     fn history(routes: &[(u64, &str, u32)]) -> Vec<RouteChange> {
         let route = |(_, group, subset): &(u64, &str, u32)| Route {
             weights: vec![GroupWeight::new(*group, 10_000)],
@@ -111,13 +113,13 @@ mod tests {
     }
 
     #[test]
-    fn change_is_replaced_when_what_it_set_is_different_now() {
+    fn change_is_replaced_only_if_its_settings_were_overwritten() {
         let found = |routes: &[(u64, &str, u32)], revision| {
             replacement(&history(routes), revision).map(|newer| newer.revision)
         };
         let switched = [(3, "v41", 9), (5, "v42", 9)];
         assert_eq!(found(&switched, 5), None);
-        // The request changed nothing, because the newest route already had these settings.
+        // Revision 7 stands for a no-op request, made when the route already had these settings.
         assert_eq!(found(&switched, 7), None);
         let other_policy = [(3, "v41", 9), (5, "v42", 9), (6, "v42", 8)];
         assert_eq!(found(&other_policy, 5), None);

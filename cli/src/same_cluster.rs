@@ -1,5 +1,4 @@
-//! Refuses endpoints that belong to different clusters. A command would read or change only one of
-//! them.
+//! Rejects endpoints that span several clusters, since a command would only reach one of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,12 +15,10 @@ use trimtab_proto::v1::{GetReplicaIdRequest, GetReplicaIdResponse};
 use crate::args::GlobalArgs;
 use crate::error::{CliError, ErrorReason};
 
-/// How long a name or a replica may take to answer. A replica that hangs delays each command by
-/// this time.
+/// Timeout for each DNS lookup and replica query. A hung replica delays every command by this long.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Asks all addresses of the endpoints for their cluster. An address that does not answer in time
-/// is left out.
+/// Checks that every endpoint address reports the same cluster, skipping any that time out.
 pub(crate) async fn check(global: &GlobalArgs) -> Result<(), CliError> {
     let addresses = resolve(&global.replicas()?).await;
     if addresses.len() < 2 {
@@ -45,12 +42,13 @@ pub(crate) async fn check(global: &GlobalArgs) -> Result<(), CliError> {
     match conflict(&responses) {
         None => Ok(()),
         Some(conflict) => Err(CliError::new(ErrorReason::Rejected, conflict).hint(
-            "repeat the command with the --endpoints of one cluster. docs/guides/disaster-recovery.md says how to make one cluster of them",
+            "retry with --endpoints set to a single cluster. To reunite the clusters, see \
+             docs/guides/disaster-recovery.md",
         )),
     }
 }
 
-/// Returns the addresses of all endpoints. A name that cannot be resolved in time is left out.
+/// Resolves all endpoints, skipping lookups that fail or time out.
 async fn resolve(replicas: &Replicas) -> BTreeSet<SocketAddr> {
     let mut lookups = JoinSet::new();
     for endpoint in replicas.endpoints() {
@@ -65,10 +63,10 @@ async fn resolve(replicas: &Replicas) -> BTreeSet<SocketAddr> {
     lookups.join_all().await.into_iter().flatten().collect()
 }
 
-/// Asks a replica for its ids. Returns `None` if the request fails or takes too long.
+/// Fetches a replica's cluster, replica and process IDs, or returns `None` on error or timeout.
 async fn identify(replica: &Replicas) -> Option<GetReplicaIdResponse> {
-    // `call` would retry after an error, and a replica that is down would delay the command. So the
-    // closure turns an error into a successful `None`.
+    // Map errors to `Ok(None)` so that `call` doesn't delay the command by retrying a replica that
+    // is down.
     let query_replica = |channel| async move {
         let mut client = ClusterClient::new(channel);
         let response = client.get_replica_id(GetReplicaIdRequest {}).await;
@@ -83,7 +81,7 @@ async fn identify(replica: &Replicas) -> Option<GetReplicaIdResponse> {
     response.await.unwrap_or_default()
 }
 
-/// Describes why the answers cannot come from one cluster. Returns `None` if they can.
+/// Describes how the responses conflict, or returns `None` if they're consistent with one cluster.
 fn conflict(responses: &BTreeMap<SocketAddr, GetReplicaIdResponse>) -> Option<String> {
     let mut clusters = BTreeMap::<u64, Vec<String>>::new();
     let mut replicas = BTreeMap::new();
@@ -94,14 +92,15 @@ fn conflict(responses: &BTreeMap<SocketAddr, GetReplicaIdResponse>) -> Option<St
             .or_default()
             .push(address.to_string());
 
-        // One process may answer at several addresses. But two processes with the same cluster id
-        // and replica id run from copies of one data directory.
+        // One process may listen on several addresses, but two processes with the same cluster and
+        // replica IDs must have been started from copies of the same data directory.
         let earlier = replicas.insert((response.cluster_id, id), (address, response.process_id));
         if let Some((other, process_id)) = earlier
             && process_id != response.process_id
         {
             return Some(format!(
-                "the endpoints belong to different clusters: {other} and {address} both run as replica {id}, from copies of one data directory"
+                "the endpoints belong to different clusters: {other} and {address} are both \
+                 running as replica {id}, from copies of the same data directory"
             ));
         }
     }
@@ -111,7 +110,7 @@ fn conflict(responses: &BTreeMap<SocketAddr, GetReplicaIdResponse>) -> Option<St
     }
     let memberships: Vec<String> = clusters
         .iter()
-        .map(|(id, addresses)| format!("{} to cluster {id:016x}", addresses.join(",")))
+        .map(|(id, addresses)| format!("{} in cluster {id:016x}", addresses.join(",")))
         .collect();
     Some(format!(
         "the endpoints belong to different clusters: {}",

@@ -1,4 +1,4 @@
-//! Signals, and lines on stdin.
+//! Shutdown signal handling and asynchronous stdin.
 
 use std::io;
 use std::thread;
@@ -8,26 +8,27 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use trimtab_client::shutdown_signal;
 
-/// The maximum number of lines that are read ahead.
+/// Maximum number of stdin lines to buffer.
 const LINES_QUEUED_MAX: usize = 16;
 
-/// The exit code after a second signal, as shells report Ctrl-C.
+/// Exit code after a second signal, following the shell convention for Ctrl-C.
 const INTERRUPTED: i32 = 130;
 
-/// Resolves on Ctrl-C or SIGTERM, or when the terminal closes (SIGHUP). After that, a second Ctrl-C
-/// or SIGTERM ends the process at once, because an orderly shutdown can hang.
+/// Resolves on Ctrl-C, SIGTERM or terminal hangup (SIGHUP).
+///
+/// A subsequent Ctrl-C or SIGTERM exits the process immediately, in case graceful shutdown hangs.
 ///
 /// # Errors
-/// The process cannot listen for signals.
+/// Fails if a signal handler can't be installed.
 pub(crate) fn shutdown_requested() -> io::Result<impl Future<Output = ()>> {
     stop_on(terminal_closed()?)
 }
 
-/// As [`shutdown_requested`], for a replica. A replica logs SIGHUP and continues, because logrotate and
-/// service managers send this signal to reload a server.
+/// Like [`shutdown_requested`], but logs and ignores SIGHUP, which logrotate and service managers
+/// send to reload a server.
 ///
 /// # Errors
-/// The process cannot listen for signals.
+/// Fails if a signal handler can't be installed.
 pub(crate) fn replica_shutdown_requested() -> io::Result<impl Future<Output = ()>> {
     #[cfg(unix)]
     {
@@ -35,7 +36,8 @@ pub(crate) fn replica_shutdown_requested() -> io::Result<impl Future<Output = ()
         tokio::spawn(async move {
             while hangup.recv().await.is_some() {
                 tracing::warn!(
-                    "SIGHUP: the replica continues. It uses new certificate files and a new audit file without a signal. Other settings need a restart"
+                    "ignoring SIGHUP: certificates and the audit file are reopened \
+                     automatically, and other settings require a restart"
                 );
             }
         });
@@ -43,7 +45,7 @@ pub(crate) fn replica_shutdown_requested() -> io::Result<impl Future<Output = ()
     stop_on(std::future::pending())
 }
 
-/// Resolves on SIGHUP, unless the process was started to ignore it, as by `nohup`.
+/// Resolves on SIGHUP, unless the process was started with the signal ignored, as `nohup` does.
 #[cfg(target_os = "linux")]
 fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
     let hangup = if is_hangup_ignored() == Some(false) {
@@ -59,7 +61,7 @@ fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
     })
 }
 
-/// Reads whether SIGHUP is ignored from `/proc`, because `sigaction` would need unsafe code.
+/// Returns whether SIGHUP is ignored. Reads `/proc` because `sigaction` would need unsafe code.
 #[cfg(target_os = "linux")]
 fn is_hangup_ignored() -> Option<bool> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
@@ -67,12 +69,12 @@ fn is_hangup_ignored() -> Option<bool> {
         .lines()
         .find_map(|line| line.strip_prefix("SigIgn:"))?;
     let ignored = u128::from_str_radix(mask.trim(), 16).ok()?;
-    // The lowest bit of the mask stands for SIGHUP.
+    // SIGHUP is the mask's lowest bit.
     Some(ignored & 1 == 1)
 }
 
-/// Never resolves. Without `/proc`, this code cannot tell whether `nohup` has started the process,
-/// and a handler would end such a process.
+/// Never resolves. `nohup` can't be detected without `/proc`, and installing a SIGHUP handler would
+/// defeat it.
 #[cfg(not(target_os = "linux"))]
 fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
     Ok(std::future::pending())
@@ -96,8 +98,9 @@ fn stop_on(other: impl Future<Output = ()>) -> io::Result<impl Future<Output = (
     })
 }
 
-/// Returns the lines of stdin. The channel closes when stdin ends. A thread reads the lines, so
-/// that they do not delay the end of the process.
+/// Returns a channel of stdin lines that closes at EOF.
+///
+/// Uses a detached thread so that a blocked read doesn't delay process exit.
 pub(crate) fn stdin_lines() -> mpsc::Receiver<String> {
     let (sender, receiver) = mpsc::channel(LINES_QUEUED_MAX);
     thread::spawn(move || {

@@ -1,4 +1,4 @@
-//! A service and a rollout for tests of tables.
+//! Service and rollout fixtures for rendering tests.
 
 use std::time::{Duration, SystemTime};
 
@@ -69,7 +69,7 @@ pub(crate) fn catalog() -> DescribeResponse {
     }
 }
 
-/// A rollout of v42 of `catalog`, at 25%.
+/// Returns a rollout of `catalog` v42 at its 25% step.
 pub(crate) fn rollout() -> Rollout {
     let millis = |millis| Duration::from_millis(millis).try_into().ok();
     let metric = |name: &str, unit: MetricUnit, values: [f64; 3]| {
@@ -89,7 +89,7 @@ pub(crate) fn rollout() -> Rollout {
         message: message.into(),
         metrics,
     };
-    let failed = metric("failed calls", MetricUnit::Ratio, [0.0012, 0.0009, 0.002]);
+    let failed = metric("error rate", MetricUnit::Ratio, [0.0012, 0.0009, 0.002]);
     let mean = metric("mean", MetricUnit::Milliseconds, [21.0, 20.0, 40.0]);
     let p95 = metric("p95", MetricUnit::Milliseconds, [58.0, 54.0, 81.0]);
     let analysis = CanaryAnalysis {

@@ -1,4 +1,4 @@
-//! Waits until all callers use a change, and shows a progress line to a person.
+//! Waits for every caller to ack a change, and reports progress along the way.
 
 use std::time::Duration;
 
@@ -14,38 +14,44 @@ use crate::output::heartbeat;
 use crate::output::table::{PLACEHOLDER, Table};
 use crate::signals::shutdown_requested;
 
-/// The pause before the next request if the registry did not answer.
+/// Delay before retrying a failed ack request.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// The interval between checks that the change is still in effect.
+/// How often to check that the change hasn't been overwritten.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// If the wait lasts this much longer than the connected callers needed, the message says so.
+/// Minimum extra wait, after all connected callers have acked, that is worth mentioning in the
+/// summary.
 const EXTRA_WAIT_SHOWN_MIN: Duration = Duration::from_secs(1);
 
 const HINT: &str =
-    "the change is made. Wait longer with --timeout, or see the callers with `trimtab status`";
+    "the change was applied. Increase --timeout to wait longer, or inspect the callers with \
+     `trimtab status`";
 
-/// How many callers used a change when the wait ended.
+/// How far a change has propagated to callers.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct AckReport {
-    /// The revision that the command waited for.
+    /// The revision that callers must ack.
     pub(crate) revision: u64,
     #[serde(flatten)]
     pub(crate) progress: AcksResponse,
-    /// The time from sending the change to the end of the wait.
+    /// Time from submitting the change until this report.
     pub(crate) elapsed_ms: f64,
-    /// The time from sending the change until all connected callers used it. `None` while some of
-    /// them do not use it.
+    /// Time from submitting the change until all connected callers acked it, or `None` if some
+    /// haven't.
     pub(crate) propagation_ms: Option<f64>,
-    /// The last error, if the registry did not answer at the end.
+    /// The most recent error, if the registry was unavailable when the wait ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_error: Option<String>,
 }
 
-/// Waits until all callers of `services` use `revision`, at most for the time limit of the command.
-/// Then reports how the wait ended. `sent_at` is the time when the change was sent. `check` fails if
-/// another change has replaced this change, which ends the wait.
+/// Waits for all callers of `services` to ack `revision`, then prints the outcome.
+///
+/// `sent_at` is when the change was submitted. `check` runs periodically and must fail if the
+/// change has been overwritten.
+///
+/// # Errors
+/// Fails if `check` fails, the command times out or the wait is interrupted.
 pub(crate) async fn for_acks(
     context: &Context,
     services: &[String],
@@ -83,18 +89,19 @@ pub(crate) async fn for_acks(
     };
     output.clear_progress();
 
-    // A replaced change is not in effect, even if the callers confirmed it. So the check runs once
-    // more, and its error takes precedence over the report.
+    // An overwritten change isn't in effect even if every caller acked it, so check once more
+    // before reporting the outcome.
     check().await?;
     report?.finish(context)
 }
 
-/// Requests the progress until all callers use the revision or the time is over. Calls
-/// `on_progress` for each answer. `deadline` is given the extra time that slow callers need, and
-/// returns the end of the wait.
+/// Follows ack progress until all callers have acked `revision` or the deadline passes.
+///
+/// Calls `on_progress` for each update. `deadline` computes when to stop, given the extra time
+/// needed by callers that poll or cache.
 ///
 /// # Errors
-/// No replica has answered.
+/// Fails if no replica responds before the deadline.
 pub(crate) async fn collect(
     admin: &AdminClient,
     services: &[String],
@@ -123,8 +130,8 @@ pub(crate) async fn collect(
                 }
             }
             Ok(None) => break,
-            // The change is already made, so an error is no reason to fail. The request is repeated
-            // until the deadline.
+            // The change is already committed, so keep retrying until the deadline instead of
+            // failing.
             Err(error) => {
                 last_error = Some(error.to_string());
                 sleep(RETRY_BACKOFF).await;
@@ -147,7 +154,8 @@ fn no_response_error(revision: u64, elapsed: Duration, cause: Option<String>) ->
     let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
     let after = format_duration(elapsed);
     let message = format!(
-        "the change is made (revision {revision}), but no replica said within {after} which callers use it{cause}"
+        "the change was applied (revision {revision}), but no replica reported caller acks \
+         within {after}{cause}"
     );
     CliError::new(ErrorReason::WaitTimeout, message).hint(HINT)
 }
@@ -177,14 +185,12 @@ impl AckReport {
         from_milliseconds(self.elapsed_ms)
     }
 
-    /// The time until the connected callers followed. If some of them do not follow, this is the
-    /// time until now.
+    /// Returns how long the connected callers took to ack, or the elapsed time if some haven't yet.
     fn propagation(&self) -> Duration {
         from_milliseconds(self.propagation_ms.unwrap_or(self.elapsed_ms))
     }
 
-    /// Reports how the wait ended. On success, this is a note. Otherwise it prints the callers that
-    /// do not follow, and returns an error.
+    /// Prints a summary if the wait succeeded, or lists the lagging callers and returns an error.
     fn finish(self, context: &Context) -> Result<(), CliError> {
         let output = context.output;
         output.warnings(&self.progress.warnings);
@@ -201,8 +207,7 @@ impl AckReport {
             .report("acks", &self))
     }
 
-    /// Describes how many callers use the revision, and what the command waits for: "revision 8812
-    /// in effect on 3 of 4 callers after 14 ms".
+    /// Summarizes progress, such as "revision 8812 in effect on 3 of 4 callers after 14 ms".
     pub(crate) fn summary(&self) -> String {
         if self.progress.callers == 0 && self.progress.complete {
             return format!("revision {} in effect; there are no callers", self.revision);
@@ -210,13 +215,12 @@ impl AckReport {
         format!("revision {} {}", self.revision, self.state())
     }
 
-    /// Like [`AckReport::sentence`], for a wait that ended too early. The text must not read like a
-    /// success.
+    /// Like [`AckReport::summary`], but worded so that a timeout can't be mistaken for success.
     fn failure(&self) -> String {
         let last_error = self
             .last_error
             .as_ref()
-            .map(|cause| format!("; then {cause}"));
+            .map(|cause| format!("; last error: {cause}"));
         format!(
             "not all callers confirmed revision {} within {}: it is {}{}",
             self.revision,
@@ -240,26 +244,26 @@ impl AckReport {
         )
     }
 
-    /// Describes what the command waits or waited for, in addition to the connected callers.
+    /// Returns a suffix explaining any delay beyond the connected callers' acks.
     fn wait_reason(&self) -> String {
         let waited = self.elapsed().saturating_sub(self.propagation());
         if !self.extra_wait().is_zero() {
             let time = format_duration(self.extra_wait());
-            format!("; callers that poll or cache can need {time}")
+            format!("; callers that poll or cache may take up to {time}")
         } else if self.progress.absent > 0 {
             let absent = format_count(self.progress.absent.into());
-            format!("; waiting for {absent} that lost their replica and have not reconnected")
+            format!("; waiting for {absent} to reconnect")
         } else if waited < EXTRA_WAIT_SHOWN_MIN {
             String::new()
         } else if self.progress.complete {
             let waited = format_duration(waited);
-            format!("; {waited} more for callers that reconnected")
+            format!("; waited another {waited} for callers to reconnect")
         } else {
             "; waiting for a replica that may have more callers".to_owned()
         }
     }
 
-    /// How much longer than others the callers that poll or cache can need.
+    /// Returns the extra time that callers that poll or cache may need.
     fn extra_wait(&self) -> Duration {
         self.progress
             .extra_wait
@@ -320,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_for_callers_that_are_not_connected_is_told_apart() {
+    fn summary_explains_wait_for_disconnected_callers() {
         let mut waiting = report(3, 3, false);
         waiting.elapsed_ms = 2_500.0;
         let propagation = "revision 8812 in effect on 3 of 3 callers after 14 ms";
@@ -330,7 +334,7 @@ mod tests {
             "; waiting for a replica that may have more callers"
         );
         waiting.progress.absent = 12;
-        let reported = "; waiting for 12 that lost their replica and have not reconnected";
+        let reported = "; waiting for 12 to reconnect";
         assert_eq!(
             waiting.failure(),
             format!(
@@ -339,7 +343,7 @@ mod tests {
         );
         waiting.progress.absent = 0;
         waiting.progress.complete = true;
-        let reported = "; 2.5 s more for callers that reconnected";
+        let reported = "; waited another 2.5 s for callers to reconnect";
         assert_eq!(rest(&waiting), reported);
     }
 
@@ -360,15 +364,15 @@ mod tests {
     }
 
     #[test]
-    fn silent_registry_is_not_taken_for_one_without_callers() {
+    fn unresponsive_registry_is_not_reported_as_having_no_callers() {
         let failure = no_response_error(8_812, Duration::from_secs(2), Some("no answer".into()));
         let text = failure.to_text();
         assert!(!text.contains("0 of 0"), "{text}");
-        assert!(text.contains("made (revision 8812)"), "{text}");
+        assert!(text.contains("applied (revision 8812)"), "{text}");
     }
 
     #[test]
-    fn the_end_of_a_wait_is_one_sentence() {
+    fn summarizes_completed_wait() {
         let all = report(1_204, 1_204, true);
         assert_eq!(
             all.summary(),

@@ -1,4 +1,4 @@
-//! `trimtab auth`: the clients of the registry, and the identities that the replicas accept.
+//! `trimtab auth`: lists the registry's clients, and revokes or restores identities.
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -16,16 +16,16 @@ use crate::output::table::{PLAIN, wrapped};
 mod clients;
 
 pub(crate) const EXAMPLES: &str = "\
-An identity is what a certificate proves. `trimtab cert show` prints it. For a certificate of
-`trimtab cert`, its role is enough.
+Clients authenticate with the identity in their certificate, which `trimtab cert show` prints. For
+certificates issued by `trimtab cert`, you can use the role as shorthand for the identity.
 
-`auth clients` lists each connected process and its client version. A process without TLS stays in
-the list for a day after it disconnected. When `--plaintext` shows no process, start the replicas
+`auth clients` lists each connected process and its client version. Plaintext clients stay listed
+for a day after they disconnect. Once `--plaintext` lists no clients, you can restart the replicas
 without --allow-plaintext.
 
 Examples:
   trimtab auth clients --plaintext
-  trimtab auth revoke service/cart --reason 'its key was stolen'
+  trimtab auth revoke service/cart --reason 'compromised key'
   trimtab auth revoke spiffe://corp/ns/shop/sa/cart
   trimtab auth revoked
   trimtab auth restore service/cart";
@@ -38,13 +38,13 @@ pub(crate) struct AuthArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the connected clients: identity, role, and end of the certificate
+    /// List connected clients with their identity, role and certificate expiration
     Clients(clients::ClientsArgs),
-    /// Close all connections of an identity, refuse new ones, and remove its instances
+    /// Revoke an identity, closing its connections, rejecting new ones and removing its instances
     Revoke(RevokeArgs),
-    /// Accept a revoked identity again
+    /// Restore access for a revoked identity
     Restore(IdentityArgs),
-    /// List the revoked identities
+    /// List revoked identities
     Revoked,
 }
 
@@ -53,14 +53,14 @@ struct RevokeArgs {
     #[command(flatten)]
     args: IdentityArgs,
 
-    /// Revoke it even if a service then has no ready instance
+    /// Revoke the identity even if that leaves a service with no ready instances
     #[arg(long)]
     force: bool,
 }
 
 #[derive(Debug, Args)]
 struct IdentityArgs {
-    /// For example service/cart, spiffe://corp/ns/shop/sa/cart or dns:cart.corp
+    /// Identity, such as service/cart, spiffe://corp/ns/shop/sa/cart or dns:cart.corp
     #[arg(value_parser = parse_identity)]
     identity: Identity,
 
@@ -71,7 +71,7 @@ struct IdentityArgs {
 #[derive(Debug, Serialize)]
 struct RestoreReport {
     identity: String,
-    /// False if the identity was not revoked.
+    /// False if the identity wasn't revoked to begin with.
     changed: bool,
 }
 
@@ -83,7 +83,7 @@ struct Revoked {
     warnings: Vec<String>,
 }
 
-/// Maximum number of removed instances that are printed.
+/// Maximum number of removed instances to list.
 const INSTANCES_MAX: usize = 10;
 
 pub(crate) async fn run(args: &AuthArgs, context: &Context) -> Result<(), CliError> {
@@ -106,8 +106,8 @@ async fn revoke(args: &IdentityArgs, force: bool, context: &Context) -> Result<(
         .revoke(&identity, force)
         .await?;
 
-    // The status is needed only for warnings. The revocation is already made, so an error here must
-    // not fail the command.
+    // The revocation has already been committed and the status is only used for warnings, so
+    // failing to fetch it must not fail the command.
     let replicas = match context.admin.cluster_status().await {
         Ok(status) => status.replicas,
         Err(_) => Vec::new(),
@@ -132,17 +132,22 @@ fn revocation_warnings(
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     if response.changed && response.connections == 0 && response.instance_count == 0 {
-        warnings.push(format!("no client with this identity was connected, and it had registered no instance. If it is misspelled: trimtab auth restore {identity}"));
+        warnings.push(format!("this identity had no connections or registered instances. If you misspelled it, \
+             undo with: trimtab auth restore {identity}"));
     }
     if replicas.iter().any(|replica| replica.accepts_plaintext) {
-        warnings.push("the owner can still connect without TLS, and then has all rights. To end that, restart all replicas without --allow-plaintext".to_owned());
+        warnings.push("the revoked client can still connect over plaintext, with full permissions. To \
+             prevent that, restart all replicas without --allow-plaintext".to_owned());
     }
     if response.is_replica {
-        warnings.push("clients that start from now on still take the owner for a replica, until its certificate ends. Remove its address from TRIMTAB_ENDPOINTS, DNS and xDS configurations, or replace the CA".to_owned());
+        warnings.push("newly started clients will trust the revoked replica until its certificate expires. \
+             Remove its address from TRIMTAB_ENDPOINTS, DNS and xDS configurations, or replace \
+             the CA".to_owned());
     }
     for replica in replicas.iter().filter(|replica| !replica.reachable) {
         let id = replica.id;
-        warnings.push(format!("replica {id} did not answer. If it runs, it may accept {identity} until it reaches the others. Stop it if it is cut off from them"));
+        warnings.push(format!("replica {id} is unreachable and may accept {identity} until it reconnects to its \
+             peers. Stop it if it is running but partitioned"));
     }
     warnings
 }
@@ -160,8 +165,8 @@ async fn restore(args: &IdentityArgs, context: &Context) -> Result<(), CliError>
         let identity = &restored.identity;
         if restored.changed {
             format!(
-                "{identity} is accepted again, with all its certificates. If one of its \
-                 keys was stolen: trimtab auth revoke {identity}\n"
+                "restored access for {identity} and all of its certificates. If any of its keys \
+                 is compromised, run: trimtab auth revoke {identity}\n"
             )
         } else {
             format!("{identity} was not revoked\n")
@@ -169,7 +174,7 @@ async fn restore(args: &IdentityArgs, context: &Context) -> Result<(), CliError>
     })
 }
 
-/// Returns a client whose changes are recorded with this author.
+/// Returns an admin client that attributes its changes to `author`.
 fn admin_for(author: &AuthorArgs, context: &Context) -> AdminClient {
     context
         .admin

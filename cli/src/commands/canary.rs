@@ -1,4 +1,4 @@
-//! `trimtab canary`: gives one group a share of the calls, to try it.
+//! `trimtab canary`: sends a share of a service's traffic to one group.
 
 use clap::Args;
 use trimtab_admin::change::{CanaryShare, ServiceShift, ShiftTarget};
@@ -29,21 +29,21 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct CanaryArgs {
-    /// The service
+    /// Service name
     service: String,
 
-    /// The group to try
+    /// Group to use as the canary
     group: String,
 
-    /// Its share: percent with up to two decimals, or `even`
+    /// Share of traffic, as a percentage with up to two decimals or `even`
     #[arg(long, default_value = "even", value_parser = share)]
     share: CanaryShare,
 
-    /// How many ready instances the group must have [default: enough capacity for its share]
+    /// Minimum number of ready instances in the group [default: enough capacity for its share]
     #[arg(long, value_name = "N")]
     min_ready: Option<u32>,
 
-    /// Deploy a release that was rolled back or already replaced. --force does not
+    /// Allow a release that was rolled back or already replaced. Not implied by --force
     #[arg(long)]
     retry: bool,
 
@@ -74,9 +74,9 @@ fn share(text: &str) -> Result<CanaryShare, String> {
     if text == "even" {
         return Ok(CanaryShare::Even);
     }
-    let percent: Percent = text.parse().map_err(|error| format!("{error}, or even"))?;
+    let percent: Percent = text.parse().map_err(|error| format!("{error} (or use `even`)"))?;
     match percent.basis_points() {
-        0 => Err("a canary gets at least 0.01%; to end one, use `trimtab rollback`".into()),
+        0 => Err("the share must be at least 0.01%; to remove a canary, use `trimtab rollback`".into()),
         share => Ok(CanaryShare::BasisPoints(share)),
     }
 }
@@ -90,7 +90,7 @@ mod tests {
         assert_eq!(share("even"), Ok(CanaryShare::Even));
         assert_eq!(share("5%"), Ok(CanaryShare::BasisPoints(500)));
         assert!(share("0.05").unwrap_err().contains("0.05% or 5%"));
-        assert!(share("half").unwrap_err().ends_with("or even"));
+        assert!(share("half").unwrap_err().ends_with("(or use `even`)"));
         assert!(share("0%").unwrap_err().contains("rollback"));
     }
 }

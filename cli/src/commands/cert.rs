@@ -1,4 +1,4 @@
-//! `trimtab cert`: makes a CA and certificates, and shows a certificate.
+//! `trimtab cert`: generates a CA, and issues and inspects certificates.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -20,24 +20,24 @@ mod kubernetes;
 mod pkcs12;
 
 pub(crate) const EXAMPLES: &str = "\
-A certificate is a directory with three files: tls.crt, tls.key and ca.crt. Every command, replica,
-caller and instance uses one with --tls DIR or TRIMTAB_TLS=DIR. Files of another CA work too:
+Each certificate is stored in a directory containing tls.crt, tls.key and ca.crt. Pass it to any
+command, replica, caller or instance with --tls DIR or TRIMTAB_TLS=DIR. To use your own CA, see
 docs/guides/certificates.md.
 
 Examples:
-  trimtab cert cluster registry-1 registry-2 registry-3   a CA, three replicas, and an operator
+  trimtab cert cluster registry-1 registry-2 registry-3   a CA, three replicas and an operator
   trimtab serve --id 1 --listen 10.0.0.1:7070 --tls certs/replica-1
-  trimtab cert issue service/catalog --out catalog-tls    for instances of catalog
-  trimtab cert issue replica/1 --host registry-1 --out certs/replica-1   renews it
-  trimtab cert issue deployer/cart/catalog --out deploy-tls   may change these two services
+  trimtab cert issue service/catalog --out catalog-tls    for catalog's instances
+  trimtab cert issue replica/1 --host registry-1 --out certs/replica-1   renew a certificate
+  trimtab cert issue deployer/cart/catalog --out deploy-tls   can deploy these two services
   trimtab cert kubernetes --namespace trimtab | kubectl apply -f -
   trimtab cert show certs/replica-1";
 
-/// The default lifetime of a certificate that does not replace an earlier one.
+/// Default lifetime of a new certificate. Renewals keep the previous certificate's lifetime.
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(90 * 86_400);
 
-/// Names by which every replica can be verified. gRPC's own xDS clients need one name for all
-/// replicas.
+/// Hostnames included in every replica certificate, because gRPC xDS clients verify all replicas
+/// against a single name.
 const COMMON_HOSTS: [&str; 4] = ["trimtab", "localhost", "127.0.0.1", "::1"];
 
 #[derive(Debug, Args)]
@@ -48,28 +48,27 @@ pub(crate) struct CertArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Make a CA, and certificates for all replicas and for you
+    /// Generate a CA, a certificate for each replica and an operator certificate
     Cluster(ClusterArgs),
-    /// Print the Secrets for the Helm chart, and make a certificate for you. Repeat it to renew
-    /// them
+    /// Print the Helm chart's Secrets and generate an operator certificate. Run again to renew them
     Kubernetes(kubernetes::KubernetesArgs),
-    /// Make a certificate, or replace one
+    /// Issue or renew a certificate
     Issue(IssueArgs),
-    /// Show whose certificate it is, what its owner may do, and when it ends
+    /// Show a certificate's identity, role and expiration
     Show(ShowArgs),
 }
 
 #[derive(Debug, Args)]
 struct ClusterArgs {
-    /// The DNS name or IP address of each replica, in the order of their ids
+    /// DNS name or IP address of each replica, ordered by replica ID
     #[arg(required = true, value_name = "HOST", value_parser = parse_host)]
     hosts: Vec<String>,
 
-    /// Where to create one directory for each certificate
+    /// Output directory. Each certificate gets its own subdirectory
     #[arg(long, default_value = "certs", value_name = "DIR")]
     out: PathBuf,
 
-    /// How long the certificates are valid
+    /// Certificate validity period
     #[arg(long, default_value = "365d", value_parser = positive_duration, value_name = "DURATION")]
     lifetime: Duration,
 }
@@ -81,32 +80,32 @@ struct IssueArgs {
     #[arg(value_name = "ROLE", value_parser = parse_role)]
     role: Role,
 
-    /// The directory of the CA that `trimtab cert cluster` or `trimtab cert kubernetes` made
+    /// CA directory created by `trimtab cert cluster` or `trimtab cert kubernetes`
     #[arg(long, default_value = "certs/ca", value_name = "DIR")]
     ca: PathBuf,
 
-    /// Where to write the three files
+    /// Output directory for tls.crt, tls.key and ca.crt
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 
-    /// A DNS name or IP address of the server, for clients that verify it. Can be given several
-    /// times. Replicas need one
+    /// DNS name or IP address that clients use to verify the server. Required for replicas. Can be
+    /// repeated
     #[arg(long, value_name = "HOST", value_parser = parse_host)]
     host: Vec<String>,
 
-    /// How long the certificate is valid [default: as long as the one that it replaces, or 90d]
+    /// Certificate validity period [default: same as the certificate being renewed, or 90d]
     #[arg(long, value_parser = positive_duration, value_name = "DURATION")]
     lifetime: Option<Duration>,
 
-    /// Also write keystore.p12 and truststore.p12 for Java, with the password changeit. A renewal
-    /// always replaces them
+    /// Also write keystore.p12 and truststore.p12 for Java (password: changeit). Existing stores
+    /// are always updated on renewal
     #[arg(long)]
     pkcs12: bool,
 }
 
 #[derive(Debug, Args)]
 struct ShowArgs {
-    /// The directory of the three files [default: that of --tls or TRIMTAB_TLS]
+    /// Certificate directory [default: the value of --tls or TRIMTAB_TLS]
     directory: Option<PathBuf>,
 }
 
@@ -129,22 +128,21 @@ fn parse_host(text: &str) -> Result<String, &'static str> {
     }
 }
 
-/// The description of a certificate directory, as the commands print it.
+/// Printable summary of a certificate directory.
 #[derive(Debug, Serialize)]
 struct CertificateInfo {
     directory: String,
     identity: String,
-    /// The built-in role of the identity. `None` if the replicas need a --role-mapping for this
-    /// identity.
+    /// The identity's built-in role, or `None` if it needs a `--role-mapping` on the replicas.
     role: Option<String>,
     expires_at: String,
     expired: bool,
-    /// The start of the validity. It is set only if the certificate is not valid yet.
+    /// Start of the validity period. Only set if the certificate isn't valid yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     valid_from: Option<String>,
-    /// The number of CAs that the directory trusts.
+    /// Number of trusted CAs in `ca.crt`.
     ca_count: usize,
-    /// The end of the CA that has signed the certificate.
+    /// When the issuing CA expires.
     ca_expires_at: String,
 }
 
@@ -157,7 +155,8 @@ pub(crate) fn run(args: &CertArgs, global: &GlobalArgs, output: Output) -> Resul
             Some(directory) => show(directory, output),
             None => Err(CliError::new(
                 ErrorReason::Usage,
-                "name a directory, or set --tls or TRIMTAB_TLS",
+                "no certificate directory specified; pass one as an argument, or set --tls or \
+                 TRIMTAB_TLS",
             )),
         },
     }
@@ -167,11 +166,11 @@ fn issue_to_directory(args: &IssueArgs, output: Output) -> Result<(), CliError> 
     let authority = Authority::read(&args.ca).map_err(invalid)?;
     if matches!(args.role, Role::Replica(_)) && args.host.is_empty() {
         let message = format!(
-            "{} needs a host name, for clients that verify it",
+            "{} needs a hostname so that clients can verify it",
             args.role
         );
         return Err(CliError::new(ErrorReason::Usage, message)
-            .hint("name all hosts of the replica, as in the certificate that this replaces: --host registry-1"));
+            .hint("list each of the replica's hostnames, even when renewing: --host registry-1"));
     }
 
     let hosts = match args.role {
@@ -179,8 +178,7 @@ fn issue_to_directory(args: &IssueArgs, output: Output) -> Result<(), CliError> 
         _ => args.host.clone(),
     };
 
-    // The directory is held open, so that the check and the write use the same directory. Otherwise
-    // another user could replace it in between.
+    // Hold the directory open so that another user can't swap it between the check and the write.
     let open = OpenDirectory::open(&args.out).ok();
     let out = open.as_ref().map_or(&*args.out, OpenDirectory::path);
     let previous_lifetime = check_replacement(args, out, &authority)?;
@@ -203,8 +201,9 @@ fn issue_to_directory(args: &IssueArgs, output: Output) -> Result<(), CliError> 
     show(&args.out, output)
 }
 
-/// Checks that a new certificate may be written to `out`. If `out` has a certificate of the same
-/// role, returns the lifetime of that certificate.
+/// Checks that it's safe to write a new certificate to `out`.
+///
+/// If `out` already contains a certificate for the same role, returns that certificate's lifetime.
 fn check_replacement(
     args: &IssueArgs,
     out: &Path,
@@ -213,14 +212,16 @@ fn check_replacement(
     let directory = args.out.display();
     if authority.is_missing_in(out) {
         let message = format!(
-            "{directory}/{CA_FILE} does not have the CA of {}, so others may refuse the certificate",
+            "{directory}/{CA_FILE} does not include the CA in {}, so peers may reject the \
+             certificate",
             args.ca.display()
         );
         return Err(CliError::new(ErrorReason::Rejected, message)
-            .hint("name the right CA with --ca, or first add it to all ca.crt: docs/guides/certificates.md"));
+            .hint("select the correct CA with --ca, or add this one to every ca.crt first; see \
+                 docs/guides/certificates.md"));
     }
 
-    // A directory without a readable certificate has nothing that could be replaced by mistake.
+    // Without a readable certificate, there is nothing to overwrite by accident.
     let Ok(credentials) = Credentials::load(out, GRACE_MAX) else {
         return Ok(None);
     };
@@ -230,9 +231,9 @@ fn check_replacement(
         .as_ref()
         .is_some_and(|role| *role != args.role)
     {
-        let message = format!("{directory} has the certificate of {}", previous.identity());
+        let message = format!("{directory} already contains a certificate for {}", previous.identity());
         return Err(
-            CliError::new(ErrorReason::Rejected, message).hint("name another directory with --out")
+            CliError::new(ErrorReason::Rejected, message).hint("choose a different directory with --out")
         );
     }
 
@@ -244,8 +245,8 @@ fn cluster(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
     let ca = args.out.join("ca");
     let authority = Authority::new().map_err(failed)?;
     authority.write(&ca).map_err(|error| {
-        CliError::new(ErrorReason::Failed, format!("{}: {error}", ca.display()))
-            .hint("if there is a CA already, `trimtab cert issue` makes more certificates")
+        CliError::new(ErrorReason::Failed, format!("failed to write the CA to {}: {error}", ca.display()))
+            .hint("to issue more certificates from an existing CA, use `trimtab cert issue`")
     })?;
 
     let mut written = Vec::new();
@@ -267,21 +268,22 @@ fn cluster(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
 
     output.result(&written, |written| {
         let mut text = format!(
-            "{}: the CA. Keep its key off the replicas, and keep a copy\n",
+            "{}: CA. Back it up, and keep its key off the replicas\n",
             ca.display()
         );
         for certificate in written {
             let role = certificate.role.as_deref().unwrap_or_default();
-            text.push_str(&format!("{}: {role}, until {}\n", certificate.directory, certificate.expires_at));
+            text.push_str(&format!("{}: {role}, expires {}\n", certificate.directory, certificate.expires_at));
         }
         let operator_directory = written.last().map_or("", |certificate| &certificate.directory);
         text + &format!(
-            "Start each replica with --tls and its directory. For yourself: export TRIMTAB_TLS={operator_directory}\n"
+            "Start each replica with --tls set to its directory. To use your operator \
+             certificate: export TRIMTAB_TLS={operator_directory}\n"
         )
     })
 }
 
-/// Issues a certificate that is valid from now on.
+/// Issues a certificate that is valid immediately.
 pub(crate) fn issue(
     authority: &Authority,
     role: &Role,
@@ -293,15 +295,15 @@ pub(crate) fn issue(
         let hosts = hosts.join(", ");
         CliError::new(
             ErrorReason::InvalidArgument,
-            format!("no certificate for {role} at {hosts}: {error}"),
+            format!("failed to issue a certificate for {role} with hosts [{hosts}]: {error}"),
         )
     })
 }
 
-/// The error when the files of a certificate cannot be written.
+/// Returns a `map_err` adapter for failures to write a certificate to `directory`.
 pub(crate) fn write_error(directory: &Path) -> impl FnOnce(io::Error) -> CliError {
     let directory = directory.display();
-    move |error| CliError::new(ErrorReason::Failed, format!("{directory}: {error}"))
+    move |error| CliError::new(ErrorReason::Failed, format!("failed to write to {directory}: {error}"))
 }
 
 fn show(directory: &Path, output: Output) -> Result<(), CliError> {
@@ -313,15 +315,16 @@ fn show(directory: &Path, output: Output) -> Result<(), CliError> {
         };
         let expired = if info.expired { " (EXPIRED)" } else { "" };
         let valid_from = match &info.valid_from {
-            Some(valid_from) => format!("begins     {valid_from} (NOT VALID YET)\n"),
+            Some(valid_from) => format!("starts     {valid_from} (NOT VALID YET)\n"),
             None => String::new(),
         };
         let cas = match info.ca_count {
-            1 => "1 CA, ends".to_owned(),
-            cas => format!("{cas} CAs, its own ends"),
+            1 => "1 CA, expires".to_owned(),
+            cas => format!("{cas} CAs, issuer expires"),
         };
         format!(
-            "directory  {}\nidentity   {}\nrole       {role}\n{valid_from}ends       {}{expired}\ntrusts     {cas} {}\n",
+            "directory  {}\nidentity   {}\nrole       {role}\n{valid_from}expires    \
+             {}{expired}\ntrusts     {cas} {}\n",
             info.directory, info.identity, info.expires_at, info.ca_expires_at
         )
     })
@@ -331,7 +334,7 @@ fn describe(directory: &Path) -> Result<CertificateInfo, CliError> {
     let credentials = Credentials::load(directory, GRACE_MAX).map_err(invalid)?;
     let loaded = credentials.current();
     let certificate = loaded.certificate();
-    // Only built-in roles are known here, because the mappings are settings of the replicas.
+    // Custom role mappings are configured on the replicas, so only built-in roles are known here.
     let role = RoleMapping::builtin(&certificate.identity);
     let expired = certificate.not_after < credentials::now();
 
@@ -358,7 +361,7 @@ fn with_common_hosts(hosts: &[String]) -> Vec<String> {
     names
 }
 
-/// The name of the user, without characters that an identity cannot have.
+/// Returns the current username, stripped of characters that are invalid in an identity.
 fn user_name() -> String {
     let mut user = env::var("USER")
         .or_else(|_| env::var("LOGNAME"))

@@ -1,4 +1,4 @@
-//! `trimtab check`: verifies a setup, and says how to repair what is wrong.
+//! `trimtab check`: diagnoses setup problems and suggests fixes.
 
 use clap::Args;
 use serde::Serialize;
@@ -14,13 +14,13 @@ mod registry;
 mod service;
 
 pub(crate) const EXAMPLES: &str = "\
-Without a service, it checks the replicas, TLS, the webhook, and whether any service has an alarm.
-With a service, it also checks its instances, callers, reports and metrics, and runs the PromQL
-queries. It then says what a rollout of this service would judge, and how long that would take at
-the present rate of calls.
+Checks the replicas, TLS, the webhook and alarms. If you specify a service, it also checks that
+service's instances, callers, load reports and metrics, and runs the PromQL queries. It then shows
+which signals a rollout would analyze and how long it would take at the current request rate.
 
-A cross marks a fault, and the exit code is then 7. An exclamation mark means that Trimtab works,
-but could do more. The command changes nothing, and sends no event to the webhook.
+Failed checks are marked with a cross and result in exit code 7. An exclamation mark is a warning:
+Trimtab works, but the setup could be improved. The command is read-only and sends no webhook
+events.
 
 Examples:
   trimtab check
@@ -29,14 +29,14 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct CheckArgs {
-    /// The service [default: only the registry]
+    /// Service to check [default: only the registry]
     service: Option<String>,
 
-    /// Read the metrics of this instance [default: a ready one of each release]
+    /// Instance to scrape metrics from [default: one ready instance per release]
     #[arg(long, value_name = "ID", requires = "service")]
     instance: Option<String>,
 
-    /// Also look for this counter, as `rollout start` would. Can be given several times
+    /// Also check that this counter exists, using the syntax of `rollout start`. Can be repeated
     #[arg(long = "counter", value_name = "RULE=SELECTOR", requires = "service")]
     counters: Vec<CounterRule>,
 }
@@ -44,29 +44,30 @@ pub(crate) struct CheckArgs {
 #[derive(Debug, Default, Serialize)]
 struct Report {
     checks: Vec<Check>,
-    /// What was found in the metrics of one instance.
+    /// Result of scraping one instance's metrics.
     metrics: Option<InspectMetricsResponse>,
-    /// What a rollout of the service would do. `None` if no service was named, or if the rollout
-    /// would be held.
+    /// Rollout forecast. `None` if no service was specified or a rollout would be held.
     rollout: Option<String>,
 }
 
-/// The result of one check.
 #[derive(Debug, Serialize)]
 struct Check {
     name: &'static str,
     result: Outcome,
-    /// What was found.
+    /// What the check found.
     message: String,
-    /// What to do. Empty if the check has passed.
+    /// Suggested fix. Empty if the check passed.
     advice: String,
+    /// The alarm details at the end of `message`, which text output moves below the advice.
+    #[serde(skip)]
+    details: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Outcome {
     Passed,
-    /// Trimtab works, but could do more.
+    /// Trimtab works, but the setup could be improved.
     Warning,
     Failed,
 }
@@ -103,13 +104,17 @@ impl Check {
             result: Outcome::Failed,
             message: message.into(),
             advice: advice.into(),
+            details: String::new(),
         }
     }
 
-    fn full_message(&self) -> String {
+    /// Returns the problem and the advice, without any details.
+    fn summary(&self) -> String {
+        let suffix = format!(". {}", self.details);
+        let problem = self.message.strip_suffix(&suffix).unwrap_or(&self.message);
         match self.advice.as_str() {
-            "" => self.message.clone(),
-            advice => format!("{}. {advice}", self.message),
+            "" => problem.to_owned(),
+            advice => format!("{problem}. {advice}"),
         }
     }
 
@@ -119,11 +124,13 @@ impl Check {
             Outcome::Warning => ("!", NOTICE),
             Outcome::Failed => ("×", BAD),
         };
-        wrapped(
-            &format!("{symbol} {}:", self.name),
-            style,
-            &self.full_message(),
-        )
+        let label = format!("{symbol} {}:", self.name);
+        let mut text = wrapped(&label, style, &self.summary());
+        if !self.details.is_empty() {
+            let padding = " ".repeat(label.chars().count());
+            text += &wrapped(&padding, style, &format!("{}.", self.details));
+        }
+        text
     }
 }
 
@@ -156,7 +163,7 @@ pub(crate) async fn run(args: &CheckArgs, context: &Context) -> Result<(), CliEr
     Ok(())
 }
 
-/// Adds the checks of one service and the forecast of its rollout to `report`.
+/// Adds a service's checks and rollout forecast to `report`.
 async fn check_service(
     admin: &AdminClient,
     args: &CheckArgs,
@@ -188,15 +195,16 @@ async fn check_service(
     if report.rollout.is_none() {
         checks.push(Check::failed(
             "rollout",
-            "it would see no calls now, so it would be held at its first step",
-            "Check again while the service gets calls",
+            "no traffic is being reported, so a rollout would be held at its first step",
+            "Check again while the service is receiving traffic",
         ));
     }
     Ok(())
 }
 
-/// The failed checks of a service whose rollout has started, as sentences. The rollout runs in any
-/// case, so a check that cannot be made is left out.
+/// Returns a service's failed checks, to print as warnings after its rollout has started.
+///
+/// This is best effort: the rollout proceeds regardless, so checks that can't be run are skipped.
 pub(crate) async fn warnings(context: &Context, service: &str) -> Vec<String> {
     let Ok(status) = context.admin.describe(service).await else {
         return Vec::new();
@@ -212,6 +220,6 @@ pub(crate) async fn warnings(context: &Context, service: &str) -> Vec<String> {
     service::checks(&status, &metrics)
         .into_iter()
         .filter(|check| check.result == Outcome::Failed)
-        .map(|check| check.full_message())
+        .map(|check| check.summary())
         .collect()
 }

@@ -1,4 +1,4 @@
-//! `trimtab cluster`: the replicas of the registry.
+//! `trimtab cluster`: inspects the registry's replicas and manages cluster membership.
 
 use clap::{Args, Subcommand, value_parser};
 use trimtab_client::Error;
@@ -13,14 +13,14 @@ use crate::output::table::{PLAIN, wrapped};
 mod screen;
 
 pub(crate) const EXAMPLES: &str = "\
-`cluster status` ends with exit code 3 if the replica that answers knows no leader.
+`cluster status` exits with code 3 if the responding replica has no leader.
 
-The other commands return when the change is made. Only one change runs at a time. You can repeat a
-command safely. Before `add`, start the new replica with `trimtab serve --join`. Without a vote, a
-replica serves callers and instances, and no change waits for it.
+Membership changes run one at a time, return once they are committed, and are safe to retry. Before
+running `add`, start the new replica with `trimtab serve --join`. It joins as a learner, which
+serves callers and instances but doesn't count toward the quorum.
 
-`readmit` repairs a replica that lost its data or was removed. First start it with an empty data
-directory and its usual settings.
+Use `readmit` to recover a replica that lost its data or was removed, after starting it with its
+usual settings and an empty data directory.
 
 Examples:
   trimtab cluster status
@@ -42,23 +42,23 @@ pub(crate) struct ClusterArgs {
 enum Command {
     /// Show the status of each replica
     Status,
-    /// Show the last 100 changes of replicas and revoked identities, and ended services, with
-    /// author and reason
+    /// Show the last 100 membership changes, revocations and service removals, with author and
+    /// reason
     History,
-    /// Add a replica that was started with --join, without a vote
+    /// Add a replica as a learner. Start it with --join first
     Add {
-        /// The address of the replica
+        /// Replica address
         #[arg(value_name = "HOST:PORT")]
         address: String,
         #[command(flatten)]
         author: AuthorArgs,
     },
-    /// Give a replica a vote as soon as it has caught up
+    /// Promote a learner to a voter once it has caught up
     Promote {
-        /// The replica
+        /// Replica ID
         #[arg(value_name = "ID", value_parser = value_parser!(u64).range(1..))]
         id: u64,
-        /// Remove this replica in the same step, for example a dead one
+        /// Replica to remove in the same step, such as one that has failed
         #[arg(long, value_name = "ID", value_parser = value_parser!(u64).range(1..))]
         replacing: Option<u64>,
         #[command(flatten)]
@@ -66,35 +66,36 @@ enum Command {
     },
     /// Remove a replica permanently
     Remove {
-        /// The replica
+        /// Replica ID
         #[arg(value_name = "ID", value_parser = value_parser!(u64).range(1..))]
         id: u64,
-        /// Remove it even if too few other replicas with a vote can be reached
+        /// Remove the replica even if too few of the remaining voters are reachable
         #[arg(long)]
         force: bool,
         #[command(flatten)]
         author: AuthorArgs,
     },
-    /// Take back a replica that waits with an empty data directory: remove, add and promote it
+    /// Bring back a replica that was restarted with an empty data directory, by removing, adding
+    /// and promoting it
     Readmit {
-        /// The replica
+        /// Replica ID
         #[arg(value_name = "ID", value_parser = value_parser!(u64).range(1..))]
         id: u64,
-        /// The address of the replica [default: the one that it had]
+        /// Replica address [default: its previous address]
         #[arg(long, value_name = "HOST:PORT")]
         address: Option<String>,
         #[command(flatten)]
         author: AuthorArgs,
     },
-    /// Make another replica the leader
+    /// Transfer leadership to another replica
     Transfer {
-        /// The replica [default: the one with the newest log]
+        /// Replica ID [default: the replica with the most up-to-date log]
         #[arg(value_name = "ID", value_parser = value_parser!(u64).range(1..))]
         id: Option<u64>,
     },
     /// Finalize an upgrade, which enables its new features and rules out a downgrade
     Finalize,
-    /// Let the replica that answers send a test event to its webhook
+    /// Send a test event to the responding replica's webhook
     TestWebhook,
 }
 
@@ -126,13 +127,13 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
         } => {
             let change = admin_for(author).promote_replica(*id, *replacing).await?;
             context.output.result(&change, |change| {
-                changed_text(*id, "has a vote", change.changed, change.members())
+                changed_text(*id, "a voter", change.changed, change.members())
             })
         }
         Command::Remove { id, force, author } => {
             let change = admin_for(author).remove_replica(*id, *force).await?;
             context.output.result(&change, |change| {
-                changed_text(*id, "is removed", change.changed, change.members())
+                changed_text(*id, "removed", change.changed, change.members())
             })
         }
         Command::Readmit {
@@ -146,13 +147,13 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
                 .await
                 .map_err(readmission_error)?;
             context.output.result(&change, |change| {
-                changed_text(*id, "is readmitted", change.changed, change.members())
+                changed_text(*id, "readmitted", change.changed, change.members())
             })
         }
         Command::Transfer { id } => {
             let leadership = admin.transfer_leadership(*id).await?;
             let text = |response: &TransferLeadershipResponse| {
-                format!("replica {} leads\n", response.leader_id)
+                format!("replica {} is the leader\n", response.leader_id)
             };
             context.output.result(&leadership, text)
         }
@@ -171,7 +172,7 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
             let sent = admin.test_webhook().await?;
             context.output.result(&sent, |sent| {
                 format!(
-                    "the webhook has taken a test event of replica {}\n",
+                    "the webhook accepted a test event from replica {}\n",
                     sent.replica_id
                 )
             })
@@ -179,7 +180,7 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
     }
 }
 
-/// Prints the replicas, and fails if they have no quorum.
+/// Prints the cluster status, and returns an error if there is no quorum.
 async fn show_status(context: &Context) -> Result<(), CliError> {
     let status = context.admin.cluster_status().await?;
     context.output.result(&status, screen::text)?;
@@ -187,9 +188,9 @@ async fn show_status(context: &Context) -> Result<(), CliError> {
     if !status.has_quorum {
         return Err(CliError::new(
             ErrorReason::Unavailable,
-            "no quorum: nothing can be changed",
+            "no quorum: the registry cannot accept changes",
         )
-        .hint("start the replicas that are down, with their own data directories"));
+        .hint("restart the replicas that are down, keeping their data directories"));
     }
     context.warn_if_stale(status.possibly_stale);
     Ok(())
@@ -208,13 +209,13 @@ fn history(changes: &[ClusterChange], uses_tls: bool) -> String {
     changes.iter().map(entry).collect()
 }
 
-/// Converts the error of a readmission. A readmission has several steps, so after a timeout some of
-/// them may already be made.
+/// Converts a readmission error. A timeout leaves the outcome unknown, because some of the
+/// readmission's steps may have completed.
 fn readmission_error(error: Error) -> CliError {
     match &error {
         Error::DeadlineExceeded { .. } => {
             CliError::new(ErrorReason::OutcomeUnknown, error.to_string())
-                .hint("repeat the command: it continues where it ended")
+                .hint("run the command again to resume where it left off")
         }
         _ => error.into(),
     }
@@ -222,11 +223,11 @@ fn readmission_error(error: Error) -> CliError {
 
 fn added_text(added: &AddReplicaResponse) -> String {
     let id = added.id;
-    let description = format!("at {} is a member", added.address);
+    let description = format!("a member at {}", added.address);
     let mut text = changed_text(id, &description, added.changed, added.members());
     if added.members().learners.contains(&id) {
         text.push_str(&format!(
-            "it has no vote. To give it one: trimtab cluster promote {id}\n"
+            "to promote it to a voter: trimtab cluster promote {id}\n"
         ));
     }
     text
@@ -242,11 +243,11 @@ fn changed_text(id: u64, description: &str, changed: bool, members: &Members) ->
     };
 
     let mut text = format!(
-        "replica {id} {description}{already}; {} vote",
+        "replica {id} is{already} {description}; voters: {}",
         ids(&members.voters)
     );
     if !members.learners.is_empty() {
-        text.push_str(&format!(", {} without a vote", ids(&members.learners)));
+        text.push_str(&format!("; learners: {}", ids(&members.learners)));
     }
     text.push('\n');
     text

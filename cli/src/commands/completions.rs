@@ -1,4 +1,4 @@
-//! `trimtab completions`: prints a script for completion in a shell.
+//! `trimtab completions`: prints a shell completion script.
 
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
@@ -14,7 +14,7 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct CompletionsArgs {
-    /// The shell
+    /// Shell to generate completions for
     shell: Shell,
 }
 
@@ -27,6 +27,6 @@ pub(crate) fn run(args: &CompletionsArgs, output: Output) -> Result<(), CliError
         &mut script,
     );
     let script = String::from_utf8(script)
-        .map_err(|_| CliError::new(ErrorReason::Failed, "the completions are not text"))?;
+        .map_err(|_| CliError::new(ErrorReason::Failed, "completion script is not valid UTF-8"))?;
     output.text(&script)
 }

@@ -1,4 +1,5 @@
-//! `trimtab console`: opens the web console through a proxy that has the operator's certificate.
+//! `trimtab console`: serves the web console through a local proxy that authenticates with the
+//! operator's certificate.
 
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -24,26 +25,28 @@ use crate::signals::shutdown_requested;
 mod proxy;
 
 pub(crate) const EXAMPLES: &str = "\
-A browser has no client certificate. So this command runs a proxy on this machine, until Ctrl-C. The
-proxy uses --endpoints and --tls like the other commands, and changes to another replica if one
-fails. The replicas do not need --http. The address has a random token, because other users of this
-machine can reach the proxy too. With the token, they would have your rights.
+Runs a local proxy until you press Ctrl-C, so that your browser doesn't need a client certificate.
+The proxy connects using --endpoints and --tls, and fails over between replicas. The replicas don't
+need --http.
+
+The URL includes a random token that keeps out other users of this machine. Keep it private, because
+it grants your permissions.
 
 Examples:
   trimtab console
   trimtab console --endpoints registry-1:7070,registry-2:7070,registry-3:7070 --tls certs/alice
   trimtab console --no-open --listen 127.0.0.1:7099    from a laptop: ssh -L 7099:localhost:7099";
 
-/// The time that a browser has to read the file with the address.
+/// How long the browser has to load the redirect file before it's deleted.
 const REDIRECT_FILE_LIFETIME: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(crate) struct ConsoleArgs {
-    /// The address of the proxy. It must be a loopback address; port 0 selects a free port
+    /// Loopback address for the proxy to listen on. Port 0 selects a free port
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:0")]
     listen: SocketAddr,
 
-    /// Only print the address, and do not start a browser
+    /// Print the URL without opening a browser
     #[arg(long)]
     no_open: bool,
 }
@@ -60,20 +63,20 @@ pub(crate) async fn run(
 ) -> Result<(), CliError> {
     let listen = args.listen;
     if !listen.ip().is_loopback() {
-        let message = format!("--listen {listen} is no loopback address, and the proxy has no TLS");
+        let message = format!("--listen {listen} must be a loopback address, because the proxy does not serve TLS");
         let error = CliError::new(ErrorReason::InvalidArgument, message);
-        return Err(error.hint("to use it from another machine, forward the port with ssh -L"));
+        return Err(error.hint("for remote access, forward the port with ssh -L"));
     }
 
-    // Try the connection first. The error about a wrong endpoint or certificate is easier to read
-    // in the terminal than in a browser.
+    // Test the connection first, since endpoint and certificate errors are easier to read in the
+    // terminal than in a browser.
     Context::new(global, output)?.admin.cluster_status().await?;
 
     let (url, serving) = start(global.replicas()?, listen).await?;
     let ready = Ready { url };
     let stop = shutdown_requested()?;
     output.line(&ready, |ready| format!("{}\n", ready.url))?;
-    output.note("open this address in a browser. Ctrl-C ends the proxy");
+    output.note("open this URL in a browser; press Ctrl-C to stop the proxy");
     if !args.no_open && output.is_interactive() {
         tokio::spawn(open_browser(ready.url));
     }
@@ -84,7 +87,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Binds the proxy. Returns its address with the token, and the future that serves it.
+/// Binds the proxy and returns its URL, including the token, and a future that runs it.
 pub(crate) async fn start(
     replicas: Replicas,
     listen: SocketAddr,
@@ -92,7 +95,7 @@ pub(crate) async fn start(
     let listener = TcpListener::bind(listen).await.map_err(|error| {
         CliError::new(
             ErrorReason::Failed,
-            format!("cannot listen on {listen}: {error}"),
+            format!("failed to listen on {listen}: {error}"),
         )
     })?;
     let address = listener.local_addr()?;
@@ -101,7 +104,7 @@ pub(crate) async fn start(
     let url = format!("http://{address}/?token={}", proxy.token());
 
     let listener = listener.tap_io(|socket| {
-        // This fails only for a connection that is closed already.
+        // `set_nodelay` only fails if the connection is already closed.
         let _ = socket.set_nodelay(true);
     });
     Ok((
@@ -110,8 +113,7 @@ pub(crate) async fn start(
     ))
 }
 
-/// Opens `url` in the user's browser. The caller ignores errors, because the address was also
-/// printed.
+/// Opens `url` in the user's browser. Errors can be ignored, since the URL is also printed.
 async fn open_browser(url: String) -> io::Result<()> {
     let has_display = ["DISPLAY", "WAYLAND_DISPLAY"].map(env::var_os) != [None, None];
     let opener = match env::consts::OS {
@@ -121,8 +123,8 @@ async fn open_browser(url: String) -> io::Result<()> {
         _ => return Ok(()),
     };
 
-    // The URL has the token, and other users can see the arguments of a process. So the browser
-    // gets a private file that redirects to the URL.
+    // Process arguments are visible to other users and would leak the token, so pass the browser a
+    // private file that redirects to the URL.
     let page = NamedTempFile::with_suffix(".html")?;
     let redirect = format!(r#"<meta http-equiv="refresh" content="0;url={url}">"#);
     tokio::fs::write(&page, redirect).await?;
@@ -133,7 +135,7 @@ async fn open_browser(url: String) -> io::Result<()> {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()?;
-    // The file is removed when `page` is dropped, so the browser needs time to read it.
+    // Dropping `page` deletes the file, so give the browser time to load it.
     sleep(REDIRECT_FILE_LIFETIME).await;
     Ok(())
 }

@@ -1,7 +1,8 @@
-//! `trimtab demo`: runs a small shop on this machine, and ships good and bad releases of it.
+//! `trimtab demo`: runs a sample shop locally and rolls out good and bad releases.
 //!
-//! [`scenario`] is the demo. Replicas, servers and callers are processes that [`processes`] starts:
-//! this program, as `serve`, `demo server` and `demo caller`.
+//! [`scenario`] scripts the demo, and [`processes`] spawns its replicas, servers and callers by
+//! re-executing this binary as `serve`, `demo server` and `demo caller`. Callers print one JSON
+//! line per request, which [`requests`] counts and [`screen`] displays.
 
 mod caller;
 mod catalog;
@@ -28,43 +29,44 @@ use crate::output::Output;
 use crate::signals::shutdown_requested;
 
 pub(crate) const EXAMPLES: &str = "\
-Starts a registry and a shop of three services on this machine, and tells one story in about two
-minutes. A good release ships. A release whose responses lack a field goes back. A fault in the
-deepest service is traced to its release. A replica of the registry dies, and no call fails.
+Starts a local registry and a sample shop with three services, then runs four scenarios in about two
+minutes: a good release is rolled out, a release with a missing response field is rolled back, a
+cascading failure is traced to its cause, and the registry loses a replica without failing a
+request.
 
-It first prints the address of the console, where you can watch all this. Ctrl-C ends it at any
-time, and no process or file remains. The exit code is 0 only if the story went as told.
+You can follow along in the web console, whose URL is printed first. Press Ctrl-C at any time to
+stop all processes and delete their files. The exit code is 0 only if every scenario passes.
 
 Examples:
   trimtab demo
-  trimtab demo --tls             with certificates for all processes
-  trimtab demo --keep-running    keep the shop running, to try commands on it";
+  trimtab demo --tls             generate a certificate for every process
+  trimtab demo --keep-running    keep the shop running so you can try commands";
 
-/// The services of the shop. Each calls the next one.
+/// The shop's entry point. It calls the cart, which calls the catalog.
 const FRONTEND: &str = "frontend";
 const CART: &str = "cart";
 const CATALOG: &str = "catalog";
 
-/// The time between two events of the story.
+/// Pause between events, to give the viewer time to read.
 const PAUSE: Duration = Duration::from_secs(5);
 const PAUSE_FAST: Duration = Duration::from_secs(1);
 
-/// The default number of calls per second. It is low, because each call passes three services, and
-/// a debug build must manage that on one core.
+/// Default requests per second. Kept low so that a debug build can pass every request through three
+/// services on a single core.
 const RATE: u32 = 120;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct DemoArgs {
-    /// Make no pauses for a reader
+    /// Shorten the pauses between events
     #[arg(long, hide = true)]
     fast: bool,
 
-    /// Start everything and keep it running until Ctrl-C, to try commands
+    /// Skip the scenarios and keep the shop running until Ctrl-C, so you can try commands
     #[arg(long, conflicts_with = "fast")]
     keep_running: bool,
 
-    /// Calls per second of all callers
+    /// Total request rate across all callers
     #[arg(long, value_name = "N", default_value_t = RATE, value_parser = clap::value_parser!(u32).range(4..=100_000))]
     requests_per_second: u32,
 
@@ -72,13 +74,13 @@ pub(crate) struct DemoArgs {
     component: Option<Component>,
 }
 
-/// The programs that the demo starts. They also run alone.
+/// The demo's child processes, which can also be run standalone.
 #[derive(Debug, Subcommand)]
 enum Component {
-    /// Run instances of a release, with planted faults
+    /// Run demo instances, with optional fault injection
     #[command(after_help = server::EXAMPLES)]
     Server(server::ServerArgs),
-    /// Call a service of demo servers at a steady rate
+    /// Send requests to a demo service at a steady rate
     #[command(after_help = caller::EXAMPLES)]
     Caller(caller::CallerArgs),
 }
@@ -98,7 +100,7 @@ pub(crate) async fn run(
     let has_tls = global.generates_certificates();
     let mut processes = Processes::new(has_tls)?;
 
-    let interrupted = "stopped on request; nothing is left running or behind";
+    let interrupted = "demo interrupted; all processes and files have been cleaned up";
     let demo_result = tokio::select! {
         result = args.show(&mut processes, output) => result,
         () = stopped => if args.keep_running {
@@ -108,7 +110,7 @@ pub(crate) async fn run(
         },
     };
 
-    // The processes are ended even after an error. If both fail, the error of the demo is shown.
+    // Clean up even if the demo failed. The demo's error takes precedence over a cleanup error.
     let cleanup_result = processes.shutdown().await;
     let report = demo_result?;
     cleanup_result?;
@@ -122,7 +124,7 @@ pub(crate) async fn run(
     } else {
         Err(CliError::new(
             ErrorReason::DemoFailed,
-            "the story did not go as told",
+            "the demo did not go as expected",
         ))
     }
 }

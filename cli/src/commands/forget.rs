@@ -1,4 +1,4 @@
-//! `trimtab forget`: remove services that have no instances, with their routes and history.
+//! `trimtab forget`: deletes services that have no instances, along with their routes and history.
 
 use std::time::Duration;
 
@@ -11,32 +11,31 @@ use crate::change;
 use crate::context::Context;
 use crate::error::CliError;
 
-/// The maximum number of services in one request.
 const SERVICES_PER_REQUEST: usize = 64;
 
 pub(crate) const EXAMPLES: &str = "\
-A service without instances keeps its route and its history until this command removes it. To end a
-service that has instances, or to remove a group, use `trimtab teardown`.
+The registry keeps a service's route and history after its last instance is gone. This command
+deletes them. To remove a group, or a service that still has instances, use `trimtab teardown`.
 
-The command also removes the Kubernetes namespaces that the service belongs to. The next namespace
-with Pods for this name then gets it.
+Forgetting a service also releases its name from the Kubernetes namespaces that own it. The next
+namespace to run Pods for that service claims the name.
 
 Examples:
   trimtab forget catalog
-  trimtab forget --unused-for 30d --dry-run   services without instances and callers for 30 days
+  trimtab forget --unused-for 30d --dry-run   list services that have been unused for 30 days
   trimtab forget --unused-for 30d --reason 'old test services'";
 
 #[derive(Debug, Args)]
 pub(crate) struct ForgetArgs {
-    /// The services
+    /// Services to delete
     #[arg(value_name = "SERVICE", required_unless_present = "unused_for")]
     services: Vec<String>,
 
-    /// All services without instances for this time, and without callers
+    /// Select every service that has no callers and has had no instances for this long
     #[arg(long, value_name = "DURATION", value_parser = positive_duration, conflicts_with = "services")]
     unused_for: Option<Duration>,
 
-    /// Show what would happen, but change nothing
+    /// Preview the change without applying it
     #[arg(long)]
     dry_run: bool,
 
@@ -70,7 +69,7 @@ pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliE
                 return Err(change::error(error, &options));
             }
             Err(error) => {
-                let done = format!("these were forgotten before: {}", forgotten.join(", "));
+                let done = format!("services forgotten before the error: {}", forgotten.join(", "));
                 return Err(change::error(error, &options).hint(done));
             }
         }
@@ -82,7 +81,7 @@ pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliE
     };
     context.output.result(&report, text)?;
     if report.forgotten.is_empty() {
-        let note = "nothing to forget: no such service is registered";
+        let note = "nothing to forget: no matching services";
         context.output.note(note);
     }
     if args.dry_run {
@@ -91,7 +90,7 @@ pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliE
     Ok(())
 }
 
-/// Returns the services that have had no instance for at least `time`.
+/// Returns the services that have had no instances for at least `time`.
 async fn unused_services(context: &Context, time: Duration) -> Result<Vec<String>, CliError> {
     let overview = context.admin.describe_all().await?;
     context.warn_if_stale(overview.possibly_stale);

@@ -1,4 +1,4 @@
-//! `trimtab history`: the changes of a service, with time, author and reason.
+//! `trimtab history`: shows a service's change history.
 
 use clap::Args;
 use trimtab_proto::v1::{ChangeKind, RouteChange};
@@ -10,8 +10,8 @@ use crate::output::route::before_and_after;
 use crate::output::table::{PLACEHOLDER, PLAIN, wrapped};
 
 pub(crate) const EXAMPLES: &str = "\
-The newest change comes first. The registry keeps the last 100 changes of the route, and the last
-100 other changes: teardown, drain, undrain, capacity, and the states of rollouts.
+Changes are listed newest first. The registry keeps the last 100 route changes and the last 100
+other changes (teardowns, drains, undrains, capacity overrides and rollout state changes).
 
 Examples:
   trimtab history catalog
@@ -19,10 +19,10 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct HistoryArgs {
-    /// The service
+    /// Service name
     service: String,
 
-    /// Maximum number of changes [default: all]
+    /// Maximum number of changes to show [default: all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     limit: Option<u32>,
 }
@@ -35,7 +35,7 @@ pub(crate) async fn run(args: &HistoryArgs, context: &Context) -> Result<(), Cli
         .result(&history.changes, |changes| text(changes, context.uses_tls))
 }
 
-/// Two lines for each change: the routes before and after, then the time, author and reason.
+/// Formats each change as a description, with its age, author and reason on the next line.
 fn text(changes: &[RouteChange], uses_tls: bool) -> String {
     let width = changes
         .iter()
@@ -78,7 +78,7 @@ mod tests {
     use trimtab_proto::v1::{GroupWeight, Route};
 
     #[test]
-    fn change_is_told_within_80_columns() {
+    fn history_wraps_at_80_columns() {
         let route = |group: &str| Route {
             weights: vec![GroupWeight::new(group, 10_000)],
             ..Route::default()

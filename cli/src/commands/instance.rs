@@ -1,4 +1,4 @@
-//! `trimtab instance`: drains an instance, or sets its capacity.
+//! `trimtab instance`: drains an instance or overrides its capacity.
 
 use std::time::Duration;
 
@@ -15,20 +15,21 @@ use crate::output::table::Table;
 use crate::replaced;
 
 pub(crate) const EXAMPLES: &str = "\
-Use these commands if two releases cannot run side by side, and you upgrade one machine after
-another. An instance stays drained until `undrain`, or for the time of --for. A drain belongs to the
-id of the instance, also after a restart. It ends if that id registers in another group. `trimtab
-status` lists drained instances. A changed capacity ends when the instance deregisters or its lease
-ends.
+Use these commands to upgrade machines one at a time when two releases can't run side by side.
 
-To drain the last ready instance of a service, add --force: all calls then fail.
+An instance stays drained until you run `undrain` or the --for duration elapses. Drains are tied to
+the instance ID, so they survive a restart unless the instance registers in a different group.
+`trimtab status` lists drained instances. A capacity override lasts until the instance deregisters
+or its lease expires.
+
+Draining a service's last ready instance requires --force, because all requests will fail.
 
 Examples:
-  trimtab instance drain catalog web-12           no new calls to it
+  trimtab instance drain catalog web-12           stop sending it new requests
   trimtab instance drain catalog 10.0.0.7:8080 --for 2h --reason maintenance
   trimtab instance undrain catalog web-12
-  trimtab instance capacity catalog web-12 50     half the calls of an instance with 100
-  trimtab instance capacity catalog web-12 0      the capacity that it registered with";
+  trimtab instance capacity catalog web-12 50     half the default capacity of 100
+  trimtab instance capacity catalog web-12 0      restore its registered capacity";
 
 #[derive(Debug, Args)]
 pub(crate) struct InstanceArgs {
@@ -38,33 +39,34 @@ pub(crate) struct InstanceArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Send an instance no new calls, whatever status it reports
+    /// Stop sending new requests to an instance, regardless of its reported status
     Drain {
         #[command(flatten)]
         instance: Instance,
 
-        /// End the drain after this time [default: only `undrain` ends it]
+        /// Undrain automatically after this long [default: stay drained until `undrain`]
         #[arg(long = "for", value_name = "DURATION", value_parser = positive_duration)]
         limit: Option<Duration>,
     },
-    /// End the drain of an instance
+    /// Resume sending requests to a drained instance
     Undrain(Instance),
-    /// Change the capacity of an instance
+    /// Override an instance's capacity
     Capacity {
         #[command(flatten)]
         instance: Instance,
 
-        /// Relative weight within its group, 1 to 10,000. 0: the capacity that it registered with
+        /// Relative weight within the group, from 1 to 10,000. Use 0 to restore the registered
+        /// capacity
         capacity: u32,
     },
 }
 
 #[derive(Debug, Args)]
 struct Instance {
-    /// The service
+    /// Service name
     service: String,
 
-    /// The instance's id, as `trimtab resolve SERVICE` lists it
+    /// Instance ID, as listed by `trimtab resolve SERVICE`
     id: String,
 
     #[command(flatten)]
@@ -94,7 +96,7 @@ pub(crate) async fn run(args: &InstanceArgs, context: &Context) -> Result<(), Cl
     submitted.confirm(context, args, services, check).await
 }
 
-/// Fails if another adjustment of the instance has replaced this adjustment.
+/// Returns an error if a later adjustment has overwritten `submitted`.
 async fn check_in_effect(
     context: &Context,
     submitted: &InstanceAdjustment,
@@ -103,8 +105,8 @@ async fn check_in_effect(
     let id = &submitted.instance_id;
     let status = admin.describe(&submitted.service).await;
     let instances = status.map(|status| status.instances).unwrap_or_default();
-    // If the registry does not answer or the instance is not registered, nothing shows that the
-    // adjustment was replaced. So the check passes.
+    // An unreachable registry or an unregistered instance is no evidence that the adjustment was
+    // overwritten.
     let Some(current) = instances.iter().find(|detail| detail.instance().id == *id) else {
         return Ok(());
     };
@@ -121,14 +123,15 @@ async fn check_in_effect(
     let status = current.instance().status();
     let capacity = current.instance().capacity;
     let message = format!(
-        "the change was made, and another one replaced it since: instance {id} is {status}, with capacity {capacity}"
+        "the change was applied but has since been replaced: instance {id} is {status}, with \
+         capacity {capacity}"
     );
     Err(CliError::new(ErrorReason::Replaced, message))
 }
 
 fn table(outcome: &AdjustInstanceResponse) -> String {
     let Some(instance) = &outcome.instance else {
-        return "the instance is not registered now\n".to_owned();
+        return "the instance is not currently registered\n".to_owned();
     };
     let mut table = Table::new(&["INSTANCE", "GROUP", "ADDRESS", ">CAPACITY", "STATUS"]);
     table.row([

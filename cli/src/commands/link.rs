@@ -1,7 +1,9 @@
-//! `trimtab link`: imports the instances of some services from the registry of another region.
+//! `trimtab link`: imports instances from another region's registry for failover.
 //!
-//! The link is a caller of the other registry ([`import`]), and a source of instances for the local
-//! registry ([`sync`]).
+//! A link acts as a caller toward the remote registry and as a source toward the local one. One
+//! [`import`] future per service watches the remote view and publishes the desired instances, which
+//! [`sync`] writes to the local registry. The last known instances are kept while the remote
+//! registry is unreachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -33,17 +35,17 @@ mod sync;
 
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
-/// How often the link asks which services allow it.
+/// How often to poll for the services that allow this link.
 const LIST_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) const EXAMPLES: &str = "\
-It imports each service that allows the link, and follows that list while it runs. The ready
-instances of such a service in the other region appear here as one more group. That group never has
-weight. It gets calls only while no local group has a ready instance. Allow the link only in
-services whose other region can take the load of both.
+Imports every service that allows the link, picking up changes to that list as it runs. A service's
+ready instances in the remote region appear locally as an extra group, which never has weight and
+only receives traffic when no local group has a ready instance. Only allow the link for services
+whose remote region can handle both regions' load.
 
-The command runs until it is stopped, and two copies can run side by side. With TLS, both regions
-use one CA, and the link needs the certificate source/link.REGION.
+The command runs until it is stopped, and you can run two copies for redundancy. With TLS, both
+regions must share a CA, and the link needs a source/link.REGION certificate.
 
 Examples:
   trimtab link west --from registry.west.example.com:7070
@@ -51,33 +53,34 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct LinkArgs {
-    /// A name for the other region. The link and its groups are called link.REGION
+    /// Name for the remote region. The link and its groups are named link.REGION
     region: String,
 
-    /// The replicas of the other region's registry, separated by commas
+    /// Comma-separated addresses of the remote registry's replicas
     #[arg(long, value_name = "HOST:PORT")]
     from: String,
 }
 
-/// What the tasks of one link share.
+/// State shared by a link's tasks.
 #[derive(Debug)]
 struct Link {
-    /// The name of the link as a source, such as `link.west`.
+    /// The link's source name, such as `link.west`.
     name: String,
-    /// What to import, by service.
+    /// Desired imports, keyed by service.
     desired: watch::Sender<BTreeMap<String, DesiredImport>>,
 }
 
-/// What the link wants the local registry to have for one service.
+/// The desired state of one imported service in the local registry.
 #[derive(Clone, Debug, Default)]
 struct DesiredImport {
-    /// The instances to import. `None` until the other registry has answered.
+    /// Instances to import, or `None` until the remote registry responds.
     instances: Option<InstanceSet>,
-    /// Why these instances may be old.
+    /// Why `instances` may be stale, if there is a problem.
     problem: Option<String>,
 }
 
-/// The instances of one service. The writer compares pointers to see whether it has sent a set.
+/// A service's imported instances. The writer uses pointer equality to skip sets it has already
+/// sent.
 type InstanceSet = Arc<[SourceInstance]>;
 
 pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliError> {
@@ -101,13 +104,12 @@ pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliE
     };
 
     let work = async {
-        // The first write removes the imports of all other services, so the list of allowed
-        // services must be known before the writer starts.
+        // Fetch the allowed services before starting the writer, because its first write removes
+        // the imports of every service it doesn't list.
         let (allowed_tx, allowed_rx) = watch::channel(link.allowed_services(&local).await?);
         link.set_services(&allowed_rx.borrow());
 
-        // These four tasks run for as long as the link works. A task returns only with an error
-        // that a retry cannot cure, and that error ends the command.
+        // These futures only complete on a non-retryable error, which terminates the command.
         let error = tokio::select! {
             error = link.poll_allowed_services(&local, &allowed_tx) => error,
             never = link.import_all(allowed_rx, &local, &remote) => match never {},
@@ -122,17 +124,19 @@ pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliE
     }
 }
 
-/// Returns only if both clients reach the same registry. The other region may be unreachable at the
-/// start, so this runs beside the imports.
+/// Resolves with an error if both clients point to the same registry, and never resolves otherwise.
+///
+/// Runs concurrently with the imports, because the remote region may be unreachable on startup.
 async fn reject_self_link(from: &str, local: &AdminClient, remote: &AdminClient) -> CliError {
     loop {
         match tokio::try_join!(local.cluster_id(), remote.cluster_id()) {
             Ok((local_id, remote_id)) if local_id == remote_id => {
-                let message = format!("--from {from} names the registry of this region");
+                let message = format!("--from {from} points to the local registry");
                 return CliError::new(ErrorReason::InvalidArgument, message)
-                    .hint("name the other region with --from, and this one with --endpoints");
+                    .hint("set --from to the remote region's registry and --endpoints to the local \
+                         one");
             }
-            // The registries differ, as they should. Returning would end the link.
+            // The registries are distinct. Stay pending, since returning would stop the link.
             Ok(_) => return std::future::pending().await,
             Err(_) => sleep(RETRY_BACKOFF).await,
         }
@@ -140,8 +144,7 @@ async fn reject_self_link(from: &str, local: &AdminClient, remote: &AdminClient)
 }
 
 impl Link {
-    /// Returns the services that allow this link. Retries until the local registry answers, unless
-    /// it denies the permission.
+    /// Returns the services that allow this link, retrying every error except permission denied.
     async fn allowed_services(&self, local: &AdminClient) -> Result<BTreeSet<String>, CliError> {
         loop {
             match local.sources().await {
@@ -156,15 +159,16 @@ impl Link {
                 }
                 Err(error @ Error::PermissionDenied(_)) => return Err(error.into()),
                 Err(error) => {
-                    warn!(%error, "the local registry does not answer, and the link tries again")
+                    warn!(%error, "local registry unavailable; retrying")
                 }
             }
             sleep(RETRY_BACKOFF).await;
         }
     }
 
-    /// Polls the services that allow the link, and publishes each change on `allowed_tx`. Returns
-    /// only if the link may not read the list any more.
+    /// Polls for the services that allow this link and publishes changes to `allowed_tx`.
+    ///
+    /// Only returns if the link loses permission to list them.
     async fn poll_allowed_services(
         &self,
         local: &AdminClient,
@@ -184,7 +188,7 @@ impl Link {
     }
 
     fn set_services(&self, services: &BTreeSet<String>) {
-        info!(?services, "these services allow the link");
+        info!(?services, "updated the list of services to import");
         self.desired.send_modify(|desired| {
             desired.retain(|service, _| services.contains(service));
             for service in services {
@@ -193,8 +197,8 @@ impl Link {
         });
     }
 
-    /// Runs one import for each service that allows the link, and aborts the import of a service
-    /// that no longer does.
+    /// Keeps one import running per allowed service, starting and aborting imports as the list
+    /// changes.
     async fn import_all(
         &self,
         mut allowed_rx: watch::Receiver<BTreeSet<String>>,
@@ -221,7 +225,8 @@ impl Link {
                 });
             }
 
-            // Polling `imports` is what runs them. An import ends only when it is aborted.
+            // The imports aren't spawned, so they must be polled here. They only complete when
+            // aborted.
             tokio::select! {
                 Ok(()) = allowed_rx.changed() => {}
                 Some(_aborted) = imports.next() => {}

@@ -17,31 +17,31 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
-    /// Where to write the pages. It is created if it is missing
+    /// Output directory, created if it doesn't exist
     #[arg(value_name = "DIR")]
     directory: PathBuf,
 }
 
 pub(crate) fn run(args: &ManArgs, output: Output) -> Result<(), CliError> {
     let mut command = crate::Cli::command().disable_help_subcommand(true);
-    // This gives each subcommand its full name and the global flags.
+    // Building propagates full command names and global flags to the subcommands.
     command.build();
     let directory = args.directory.display();
     let pages = fs::create_dir_all(&args.directory)
         .and_then(|()| write_pages(&command, &args.directory))
-        .map_err(|error| CliError::new(ErrorReason::Failed, format!("{directory}: {error}")))?;
+        .map_err(|error| CliError::new(ErrorReason::Failed, format!("failed to write man pages to {directory}: {error}")))?;
     output.result(&pages, |pages| {
         format!("{directory}: {} man pages\n", pages.len())
     })
 }
 
-/// Writes the pages of a command and of all its subcommands. Returns the names of the files.
+/// Writes man pages for `command` and its subcommands, and returns their file names.
 fn write_pages(command: &Command, directory: &Path) -> io::Result<Vec<String>> {
     let source = concat!("Trimtab ", env!("CARGO_PKG_VERSION"));
     let man = Man::new(command.clone().after_help(None)).source(source);
     let mut page = Vec::new();
     man.render(&mut page)?;
-    // `Man` would join the lines of the examples to one paragraph. `nf` keeps them.
+    // `Man` would reflow the examples into one paragraph, so render them in no-fill (`nf`) mode.
     if let Some(text) = command.get_after_help() {
         let mut notes = Roff::new();
         notes.control("SH", ["NOTES"]).control("nf", []);

@@ -1,4 +1,4 @@
-//! `trimtab policy`: shows and changes how callers choose instances.
+//! `trimtab policy`: shows or changes a service's load balancing policy.
 
 use std::num::NonZeroU32;
 use std::str::FromStr;
@@ -18,22 +18,22 @@ use crate::output::route;
 use crate::output::table::{Cell, DIM, NOTICE, PLAIN, Table};
 
 pub(crate) const EXAMPLES: &str = "\
-Without settings, the command shows the policy, and names the connected callers that cannot obey
-it. Settings apply to all groups of the service and reach all callers at once. Weights and all other
-settings stay as they are.
+With no settings, shows the policy and lists any connected callers that don't support it. Changes
+apply to all of the service's groups and are pushed to all callers immediately. Weights and
+unspecified settings are left unchanged.
 
 Examples:
   trimtab policy catalog
   trimtab policy catalog --balancing round-robin
   trimtab policy catalog --slow-start 30s --prefer-zone on --subset-size 50
   trimtab policy catalog --eject-after 3 --max-ejected 20% --ejection-time 10s
-  trimtab policy catalog --eject-after off --reason 'the errors are ours' --dry-run
-  trimtab policy catalog --defaults --subset-size 50     defaults for all other settings
+  trimtab policy catalog --eject-after off --reason 'database outage' --dry-run
+  trimtab policy catalog --defaults --subset-size 50     reset all other settings
   trimtab policy catalog --output json | jq .policy";
 
 #[derive(Debug, Args)]
 pub(crate) struct PolicyArgs {
-    /// The service
+    /// Service name
     service: String,
 
     #[command(flatten)]
@@ -50,38 +50,39 @@ struct Settings {
     #[arg(long)]
     defaults: bool,
 
-    /// How a caller chooses an instance of a group: the less loaded of two random ones, one after
-    /// another, or by a key of the call
+    /// How callers pick an instance within a group: the less loaded of two random choices, each in
+    /// turn, or by hashing a request key
     #[arg(long, value_name = "HOW")]
     balancing: Option<BalancingArg>,
 
-    /// Prefer instances in the caller's zone, as far as their ready capacity allows
+    /// Prefer instances in the caller's zone, up to their ready capacity
     #[arg(long, value_name = "WHEN")]
     prefer_zone: Option<OnOff>,
 
-    /// How many instances of each group a caller connects to: 1 to 10,000, or all
+    /// Number of instances per group that each caller connects to: 1 to 10,000, or all
     #[arg(long, value_name = "N")]
     subset_size: Option<Subset>,
 
-    /// Time in which a new instance reaches its share of its group's calls: at most 1h, or off
+    /// How long a new instance takes to ramp up to its full share of traffic: up to 1h, or off
     #[arg(long, value_name = "DURATION")]
     slow_start: Option<SlowStart>,
 
-    /// Failed calls in a row after which a caller ejects an instance: 1 to 1,000, or off
+    /// Consecutive failures before a caller ejects an instance: 1 to 1,000, or off
     #[arg(long, value_name = "N")]
     eject_after: Option<EjectAfter>,
 
-    /// Maximum part of a group that is ejected at a time, but at least one instance: 1% to 100%
+    /// Maximum percentage of a group that can be ejected at once: 1% to 100%. One instance can
+    /// always be ejected
     #[arg(long, value_name = "PERCENT")]
     max_ejected: Option<WholePercent>,
 
-    /// How long the first ejection of an instance lasts: 1ms to 1h. Each further one lasts longer
-    /// by this time
+    /// Duration of an instance's first ejection: 1ms to 1h. Each subsequent ejection lasts this
+    /// much longer
     #[arg(long, value_name = "DURATION", value_parser = args::positive_duration)]
     ejection_time: Option<Duration>,
 
-    /// Which groups without weight get calls when no group with weight has a ready instance: none,
-    /// standby groups, or standby and then dark groups. A group that was rolled back never does
+    /// Where traffic goes when no weighted group has a ready instance: nowhere, to standby groups,
+    /// or to standby and then dark groups. Rolled-back groups are never used
     #[arg(long, value_name = "GROUPS")]
     fallback: Option<FallbackArg>,
 }
@@ -106,15 +107,15 @@ enum OnOff {
     Off,
 }
 
-/// A number of instances. `None` means all.
+/// A `--subset-size` value, where `None` means all instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Subset(Option<NonZeroU32>);
 
-/// A duration. 0 means off.
+/// A `--slow-start` value, where zero means off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct SlowStart(Duration);
 
-/// A number of failures. `None` means off.
+/// An `--eject-after` value, where `None` means off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct EjectAfter(Option<NonZeroU32>);
 
@@ -134,12 +135,12 @@ pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliE
         policy: Some(args.settings.apply_to(route::policy(current))),
         ..ServiceShift::new(&args.service, ShiftTarget::Keep)
     };
-    // A policy gives no weight to any group, so there is no rolled-back group to retry.
+    // Policy changes don't affect weights, so they never need to retry a rolled-back group.
     let retry = false;
     change::edit(context, &args.change, &args.service, retry, edit).await
 }
 
-/// Names the connected callers that cannot obey a setting.
+/// Warns about connected callers that don't support one of the policy's settings.
 async fn warn_unsupported(context: &Context, service: &str) {
     let warnings = match context.admin.describe(service).await {
         Ok(status) => {
@@ -147,7 +148,7 @@ async fn warn_unsupported(context: &Context, service: &str) {
             unsupported.chain(status.warnings.iter().cloned()).collect()
         }
         Err(error) => vec![format!(
-            "cannot tell which callers obey the policy: {error}"
+            "failed to check which callers support the policy: {error}"
         )],
     };
     context.output.warnings(&warnings);
@@ -162,7 +163,7 @@ fn unsupported(found: &UnsupportedSetting) -> String {
         ..
     } = found;
     let names = found.names.join(", ");
-    format!("{setting} is not obeyed by {kind}: {reason}. Callers ({callers}): {names}")
+    format!("{setting} is not supported by {kind}: {reason}. Affected callers ({callers}): {names}")
 }
 
 fn policy_text(current: &GetRouteResponse) -> String {
@@ -283,14 +284,14 @@ impl FromStr for EjectAfter {
     }
 }
 
-/// Reads a positive number. Returns `None` if the text is `keyword`.
+/// Parses a positive integer, or `keyword` as `None`.
 fn number_or(text: &str, keyword: &str) -> Result<Option<NonZeroU32>, String> {
     if text == keyword {
         return Ok(None);
     }
     text.parse()
         .map(Some)
-        .map_err(|_| format!("write a positive number, or {keyword}"))
+        .map_err(|_| format!("expected a positive number or `{keyword}`"))
 }
 
 impl FromStr for SlowStart {
@@ -309,7 +310,7 @@ impl FromStr for WholePercent {
         let percent: Percent = text.parse()?;
         match (percent.basis_points() / 100, percent.basis_points() % 100) {
             (whole @ 1.., 0) => Ok(Self(whole)),
-            _ => Err(format!("{text:?} is not a whole percent from 1 to 100").into()),
+            _ => Err(format!("{text:?} is not a whole percentage from 1 to 100").into()),
         }
     }
 }
@@ -332,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn every_setting_reads_back_as_it_is_shown() {
+    fn displayed_settings_round_trip_as_flags() {
         let policy = Policy {
             fallback: FallbackPolicy::None,
             balancing: Balancing::ConsistentHash,
@@ -357,14 +358,14 @@ mod tests {
     }
 
     #[test]
-    fn invalid_setting_names_the_valid_ones() {
-        for (flags, said) in [
-            (["--subset-size", "0"], "write a positive number, or all"),
-            (["--eject-after", "-1"], "write a positive number, or off"),
-            (["--max-ejected", "0"], "not a whole percent from 1 to 100"),
+    fn invalid_setting_error_describes_valid_values() {
+        for (flags, expected) in [
+            (["--subset-size", "0"], "expected a positive number or `all`"),
+            (["--eject-after", "-1"], "expected a positive number or `off`"),
+            (["--max-ejected", "0"], "not a whole percentage from 1 to 100"),
             (
                 ["--max-ejected", "2.5%"],
-                "not a whole percent from 1 to 100",
+                "not a whole percentage from 1 to 100",
             ),
             (
                 ["--slow-start", "soon"],
@@ -375,7 +376,7 @@ mod tests {
         ] {
             let flag = format!("{}={}", flags[0], flags[1]);
             let error = read(&[&flag]).unwrap_err();
-            assert!(error.contains(said), "{flag}: {error}");
+            assert!(error.contains(expected), "{flag}: {error}");
         }
     }
 }

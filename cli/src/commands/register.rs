@@ -1,4 +1,4 @@
-//! `trimtab register`: registers an instance until Ctrl-C, for experiments.
+//! `trimtab register`: keeps an instance registered until Ctrl-C, for testing.
 
 use std::time::Duration;
 
@@ -16,30 +16,30 @@ use crate::registration_args::RegistrationArgs;
 use crate::signals::shutdown_requested;
 
 pub(crate) const EXAMPLES: &str = "\
-Registers the instance and sends its keepalives. On Ctrl-C, or when its group is torn down, the
-instance drains until every caller has confirmed, and is deregistered. Programs do the same with the
-client crate.
+Registers an instance and sends keepalives for it, as the client crate does for applications. On
+Ctrl-C or when its group is torn down, the instance drains until every caller has acknowledged, and
+then deregisters.
 
-The first group of a service gets all calls. Each later group is dark. To register one process for
-several services, give it the same --id in each.
+A service's first group receives all traffic, and later groups start out dark. To register one
+process under several services, use the same --id for each.
 
 Examples:
   trimtab register catalog v41 127.0.0.1:9001
   trimtab register catalog v42 127.0.0.1:9002 --id web-12 --zone a --capacity 200
   trimtab register catalog v42 127.0.0.1:9003 --metadata build=1234 --ttl 5s";
 
-/// If the registry does not answer within this time, a warning is printed.
+/// How long to wait for the registry on startup before printing a warning.
 const STARTUP_WARNING_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct RegisterArgs {
-    /// The service
+    /// Service name
     service: String,
 
-    /// The group: the release that the instance runs
+    /// Group (release) name
     group: String,
 
-    /// The address that callers connect to
+    /// Address that callers connect to
     #[arg(value_name = "HOST:PORT")]
     address: String,
 
@@ -47,7 +47,7 @@ pub(crate) struct RegisterArgs {
     instance: RegistrationArgs,
 }
 
-/// The output after the registration.
+/// Printed once the instance is registered.
 #[derive(Debug, Serialize)]
 struct Registered<'a> {
     service: &'a str,
@@ -67,8 +67,8 @@ pub(crate) async fn run(
     let builder = client.register(&args.service, &args.group, &args.address);
     let mut instance = args.instance.apply(builder);
     if args.instance.id.is_some() {
-        // Several commands with the same `--id` stand for one process, so they all report the same
-        // process id.
+        // Invocations that share an `--id` represent one process, so they must report the same
+        // process ID.
         instance = instance.process_id(0);
     }
     if let Some(startup_timeout) = global.timeout {
@@ -80,7 +80,7 @@ pub(crate) async fn run(
     let registration = match timeout(STARTUP_WARNING_DELAY, &mut starting).await {
         Ok(started) => started?,
         Err(_) => {
-            output.warn("the registry does not answer, trying again");
+            output.warn("registry unavailable, retrying");
             starting.await?
         }
     };
@@ -101,7 +101,7 @@ pub(crate) async fn run(
         )
     })?;
     if output.is_interactive() {
-        output.note("sending keepalives; Ctrl-C deregisters it");
+        output.note("sending keepalives; press Ctrl-C to deregister");
     }
 
     let mut is_unavailable = false;
@@ -113,7 +113,8 @@ pub(crate) async fn run(
             () = registration.drained_by_operator(), if !is_drained => {
                 is_drained = true;
                 output.warn(&format!(
-                    "an operator has drained this instance: it gets no new calls. To end that: trimtab instance undrain {} {}",
+                    "an operator has drained this instance, so it receives no new requests. To \
+                     undo: trimtab instance undrain {} {}",
                     args.service,
                     registration.id()
                 ));
@@ -124,11 +125,11 @@ pub(crate) async fn run(
             }
             reason = registration.registry_unavailable(), if !is_unavailable => {
                 is_unavailable = true;
-                output.warn(&format!("the registry does not answer, trying again: {reason}"));
+                output.warn(&format!("registry unavailable, retrying: {reason}"));
             }
             () = registration.registry_available(), if is_unavailable => {
                 is_unavailable = false;
-                output.note("the registry answers again");
+                output.note("reconnected to the registry");
             }
         }
     }
@@ -137,7 +138,7 @@ pub(crate) async fn run(
     let drained = registration.drain(wait).await?;
     if !drained.complete {
         output.warn(&format!(
-            "deregistered after {}; these callers had not confirmed it: {}",
+            "deregistered after {} without an ack from these callers: {}",
             format_duration(wait),
             drained.laggards.join(", ")
         ));

@@ -1,5 +1,5 @@
-//! `trimtab reroute`: after a restore, replaces routes that are outdated, or that name a group
-//! without ready instances.
+//! `trimtab reroute`: after a restore, fixes routes that are outdated or point to a group with no
+//! ready instances.
 
 use std::collections::BTreeMap;
 
@@ -17,22 +17,22 @@ use crate::output::route::{self, route_line};
 use crate::output::table::{BAD, Cell, GOOD, NOTICE, PLACEHOLDER, Table};
 
 pub(crate) const EXAMPLES: &str = "\
-After a restore, a route is as old as the backup. This command gives each service the newest route
-that its instances have reported, also if the release of the backup still runs.
+Restoring a snapshot also restores its old routes. This command updates each service to the newest
+route that its instances have reported, even if the release in the snapshot is still running.
 
-If they reported no route, and the route names a group without a ready instance, all calls go to the
-group that has ready instances. If several groups have some, the service is not changed. The command
-prints the commands to choose from, and ends with exit code 1.
-
-If they reported no route, a service is also not changed while instances of its group are suspect:
-they may come back. After a restore this ends in about a minute: then repeat the command.
+If no route was reported and the restored route points to a group with no ready instances, traffic
+is switched to the group that does have ready instances. The service is left unchanged, with exit
+code 1, in these cases:
+  - Several groups have ready instances. The output lists the commands to choose from.
+  - The restored group has suspect instances, which may still come back. Retry in about a minute.
+  - No group has ready instances.
 
 Examples:
   trimtab reroute --dry-run
-  trimtab reroute --reason 'restored the backup of 02:17'
+  trimtab reroute --reason 'restored the 02:17 backup'
   trimtab reroute catalog cart";
 
-/// The reason in the history if `--reason` is not given.
+/// Default reason recorded in the history.
 const REASON: &str = "the route was outdated";
 
 #[derive(Debug, Args)]
@@ -51,14 +51,13 @@ struct Report {
     services: Vec<Rerouted>,
 }
 
-/// A service whose route needs a change.
+/// A service whose route needs to be updated.
 #[derive(Debug, Serialize)]
 struct Rerouted {
     service: String,
     /// The weight of each group before the change, in basis points.
     weights: BTreeMap<String, u32>,
-    /// The number of ready instances of each group, without groups that were rolled back or torn
-    /// down.
+    /// Ready instances per group, excluding rolled-back and torn-down groups.
     ready: BTreeMap<String, u32>,
     #[serde(flatten)]
     result: Outcome,
@@ -74,13 +73,13 @@ enum Outcome {
     /// The service now follows the newest reported route, or uses the only group with ready
     /// instances.
     Rerouted { to: Route },
-    /// The operator must choose a group.
+    /// Several groups have ready instances, so the operator must choose one.
     MultipleReady,
     /// There is no group to switch to.
     NoneReady,
-    /// The instances of the route's group may come back.
+    /// The routed group has suspect instances, which may still come back.
     Suspect,
-    /// The registry refused the change, or an earlier error stopped the command.
+    /// The registry rejected the change, or an earlier error prevented it from being attempted.
     Unchanged,
 }
 
@@ -93,7 +92,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
         .max()
     {
         let message = "instances are still registering after the restore; nothing was changed";
-        let hint = format!("repeat the command in {}", format_duration(remaining));
+        let hint = format!("try again in {}", format_duration(remaining));
         return Err(CliError::new(ErrorReason::NotReady, message).hint(hint));
     }
 
@@ -107,11 +106,12 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     if !context.output.is_json() && report.services.is_empty() {
         context
             .output
-            .note("nothing to change: every route names groups that have ready instances, and no instance has reported a newer one");
+            .note("nothing to change: all routes point to ready instances, and no newer routes \
+                 were reported");
         return Ok(());
     }
     context.output.result(&report, text)?;
-    // An error is returned only now, so that the report shows which services were changed.
+    // Fail only after printing the report, which shows the services that did change.
     change_result?;
 
     let is_unresolved = |rerouted: &&Rerouted| !matches!(rerouted.result, Outcome::Rerouted { .. });
@@ -124,7 +124,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     }
 }
 
-/// Returns the status of the named services, or of all services if none is named.
+/// Returns the status of the specified services, or of all services by default.
 async fn describe(
     args: &RerouteArgs,
     context: &Context,
@@ -140,8 +140,8 @@ async fn describe(
     Ok(statuses)
 }
 
-/// Makes the planned changes one after the other. Stops at the first error, and marks the services
-/// that were not changed.
+/// Applies the planned changes in order. On the first error, marks that service and the remaining
+/// ones as unchanged.
 async fn change_all(
     args: &RerouteArgs,
     context: &Context,
@@ -159,7 +159,7 @@ async fn change_all(
             planned.result = Outcome::Unchanged;
         }
     }
-    result.map_err(|failure: CliError| failure.hint("repeat the command for the other services"))
+    result.map_err(|failure: CliError| failure.hint("run the command again to reroute the remaining services"))
 }
 
 async fn change_route(
@@ -171,7 +171,7 @@ async fn change_route(
     let current = context.admin.route(&planned.service).await?;
     if current.route_revision != planned.route_revision {
         let message = format!(
-            "the route of {} has changed in the meantime",
+            "the route for {} was changed concurrently",
             planned.service
         );
         return Err(CliError::new(ErrorReason::Conflict, message));
@@ -200,7 +200,7 @@ async fn change_route(
     }
 }
 
-/// Plans the change of a service. Returns `None` if its route needs no change.
+/// Decides how to reroute a service, or returns `None` if its route needs no change.
 fn plan(status: &DescribeResponse) -> Option<Rerouted> {
     let lost: Vec<&GroupStatus> = status.groups.iter().filter(|group| group.is_lost).collect();
     let is_current = lost.is_empty() && status.reported_route.is_none();
@@ -235,7 +235,7 @@ fn plan(status: &DescribeResponse) -> Option<Rerouted> {
     })
 }
 
-/// Gives all calls to the group in `ready`, if there is exactly one.
+/// Routes all traffic to the group in `ready`, provided that there is exactly one.
 fn switch_to_only_ready_group(route: &Route, ready: &BTreeMap<String, u32>) -> Outcome {
     let mut groups = ready.keys();
     let Some(group) = groups.next() else {
@@ -299,7 +299,7 @@ fn result_cell(result: &Outcome, dry_run: bool) -> Cell {
         }
         Outcome::Rerouted { to } => Cell::styled(format!("now {}", route_line(to)), GOOD),
         Outcome::MultipleReady => Cell::styled("choose one, see below", NOTICE),
-        Outcome::NoneReady => Cell::styled("no instance is ready: start some", BAD),
+        Outcome::NoneReady => Cell::styled("no ready instances: start some", BAD),
         Outcome::Suspect => Cell::styled("has suspect instances: try again in a minute", NOTICE),
         Outcome::Unchanged => Cell::styled("not changed", BAD),
     }
@@ -310,8 +310,7 @@ mod tests {
     use super::*;
     use crate::testing::{catalog, group};
 
-    /// Creates a service whose weight is on v41. That group has this number of suspect and of
-    /// starting instances.
+    /// Builds a service routed entirely to v41, which has only `suspect` and `starting` instances.
     fn service(suspect: u32, starting: u32, others: &[(&str, GroupState)]) -> DescribeResponse {
         let mut status = catalog();
         status.route = Some(route(&[("v41", 10_000)]));
@@ -362,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn reported_route_comes_before_any_choice() {
+    fn reported_route_takes_precedence() {
         let several = [("v42", GroupState::Dark), ("v43", GroupState::Dark)];
         let mut status = service(1, 0, &several);
         let reported = route(&[("v42", 9_500), ("v43", 500)]);

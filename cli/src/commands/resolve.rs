@@ -1,4 +1,4 @@
-//! `trimtab resolve`: the route and the instances that callers see.
+//! `trimtab resolve`: shows a service's route and instances as callers see them.
 
 use clap::Args;
 use trimtab_proto::view::ServiceView;
@@ -14,16 +14,16 @@ use crate::output::table::Table;
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   trimtab resolve catalog
-  trimtab resolve v42.catalog                 one release only, whatever its weight
-  trimtab resolve catalog --linearizable      includes every change made before
+  trimtab resolve v42.catalog                 a single release, regardless of its weight
+  trimtab resolve catalog --linearizable      never return stale data
   trimtab resolve catalog --output json | jq -r '.instances[] | select(.status==\"ready\").address'";
 
 #[derive(Debug, Args)]
 pub(crate) struct ResolveArgs {
-    /// The service
+    /// Service name
     service: String,
 
-    /// Include every change that was confirmed before this command. Fails without a quorum
+    /// Include every change committed before this command started. Requires a quorum
     #[arg(long)]
     linearizable: bool,
 }

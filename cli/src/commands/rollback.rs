@@ -1,4 +1,4 @@
-//! `trimtab rollback`: takes all traffic from a release, or undoes other changes of a route.
+//! `trimtab rollback`: shifts all traffic away from a release, or undoes other route changes.
 
 use clap::Args;
 use trimtab_admin::change::{ChangeOptions, RollbackTarget, Undo};
@@ -11,37 +11,36 @@ use crate::output::route::{in_flight_notes, route_line};
 use crate::replaced;
 
 pub(crate) const EXAMPLES: &str = "\
-Takes all calls from one group, and gives all groups the weights that they had before. If other
-groups were changed since, they keep their proportions instead. The policy stays. Without GROUP, the
-command takes back the group that the last canary, shift or switch raised from 0%. It is safe to
-repeat. A release that got its first weight later gets no more calls without --force.
+Removes all traffic from a group and restores the previous weights, leaving the policy unchanged. If
+the other groups' weights have changed since then, they keep their current proportions instead.
+GROUP defaults to the one most recently raised from 0% by canary, shift or switch. The command is
+safe to retry. It won't increase a newer release's traffic without --force.
 
-The group is then rolled back: its rules are removed, it gets no fallback calls, and canary, shift,
-switch and rules refuse it without --retry. So does `rollout start`. --step and --to mark no group.
---to also undoes a rollback that was a mistake, but the rules of the group do not return.
+The group is marked as rolled back. Its rules are removed, it isn't used as a fallback, and canary,
+shift, switch and rules reject it without --retry, as does `rollout start`. --step and --to don't
+mark any group. You can undo a mistaken rollback with --to, but its rules aren't restored.
 
-A rollback of the canary of a rollout aborts that rollout, for all of its services. Any other
-rollback takes the rollout over: it ends, and the weights are those of the rollback.
+Rolling back a rollout's canary aborts the rollout for all of its services. Any other rollback takes
+over, ending the rollout and applying its own weights.
 
-If it is not clear which group is meant, nothing changes. The command prints the commands to choose
-from, and ends with exit code 1. If no instance of the earlier groups is ready or suspect, nothing
-changes, and the exit code is 3. --force overrules this.
+Nothing changes if the group is ambiguous (exit code 1, with a list of commands to choose from), or
+if the previous groups have no ready or suspect instances (exit code 3, unless you pass --force).
 
 Examples:
   trimtab rollback catalog --reason 'errors in v42'
-  trimtab rollback catalog v42                this release, even if there is a newer one
-  trimtab rollback catalog=v42 cart=v17       several services at one revision, all or none
+  trimtab rollback catalog v42                roll back v42, even if there is a newer release
+  trimtab rollback catalog=v42 cart=v17       roll back several services atomically
   trimtab rollback catalog --step             undo only the last change, such as one step
-  trimtab rollback catalog --to 8790          the route that took effect at 8790
-  trimtab rollback catalog --dry-run          show what would happen";
+  trimtab rollback catalog --to 8790          restore the route from revision 8790
+  trimtab rollback catalog --dry-run          preview the rollback";
 
 #[derive(Debug, Args)]
 pub(crate) struct RollbackArgs {
-    /// SERVICE, SERVICE GROUP, or SERVICE=GROUP for each of several services
+    /// A service and optional group, or one SERVICE=GROUP pair per service
     #[arg(required = true, value_name = "SERVICE [GROUP] | SERVICE=GROUP ...")]
     targets: Vec<String>,
 
-    /// Undo only the last change of the route. Repeat it to undo the change before
+    /// Undo only the last route change. Run again to undo the one before it
     #[arg(long, conflicts_with = "to")]
     step: bool,
 
@@ -69,17 +68,17 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
     let send = async |options: &ChangeOptions| {
         let outcome = context.admin.rollback(&targets, options).await?;
         for change in &outcome.changes {
-            let verb = if outcome.dry_run { "would go" } else { "go" };
+            let verb = if outcome.dry_run { "would go" } else { "now goes" };
             let route = route_line(change.after());
-            let note = format!("the calls to {} {verb} to {route}", change.service);
+            let note = format!("traffic for {} {verb} to {route}", change.service);
             context.output.note(&note);
         }
         Ok(outcome)
     };
     let result = change::routes(context, &args.change, &services, send).await;
 
-    // Open calls are also reported after a wait that has timed out, because a caller that hangs
-    // has the most of them.
+    // Report in-flight requests even if the wait timed out, since a hung caller is likely to have
+    // the most.
     let is_applied = match &result {
         Ok(()) => true,
         Err(error) => error.reason() == ErrorReason::WaitTimeout,
@@ -90,8 +89,9 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
     result
 }
 
-/// Warns of calls that are still open to groups without weight. The rollback is already made, so
-/// it is no error if the registry does not answer in time.
+/// Warns about requests still in flight to groups that have lost their weight.
+///
+/// Errors are ignored because the rollback has already been applied.
 async fn warn_in_flight_requests(context: &Context, services: &[String]) {
     let admin = context
         .for_next_change()
@@ -119,7 +119,7 @@ fn targets(args: &RollbackArgs) -> Result<Vec<RollbackTarget>, CliError> {
             Ok(vec![RollbackTarget::new(service, undo)])
         }
         (_, Some(_)) => {
-            let message = "with --step or --to, name one service and no group";
+            let message = "--step and --to take a single service and no group";
             Err(CliError::new(ErrorReason::Usage, message))
         }
         (operands, None) => Ok(service_groups(operands)?

@@ -1,4 +1,8 @@
-//! `trimtab rollout`: ships a release in steps, and takes it back if its calls fail.
+//! `trimtab rollout`: starts, follows and controls rollouts.
+//!
+//! Rollouts run on the registry's leader, so interrupting a command never stops one. [`start`] and
+//! [`update`] submit changes, [`wait`] polls for the outcome and maps it to an exit code, and
+//! [`screen`] renders the state. Only `--check` commands run locally (see [`check`]).
 
 use clap::{Args, Subcommand};
 use trimtab_proto::v1::RolloutAction;
@@ -18,21 +22,21 @@ mod update;
 mod wait;
 
 pub(crate) const EXAMPLES: &str = "\
-The registry gives the new group, the canary, more calls step by step. It compares the canary with
-the old groups, the control, by what callers report. It rolls back a canary that fails more calls
-or restarts, and holds one that is slower or has too few calls. It steps back while the whole
-service is worse than before, also in the hour after it has shipped. It does not depend on this
-command.
+A rollout shifts traffic to a new group (the canary) in steps, using callers' load reports to
+compare it with the old groups (the control). The canary is rolled back if it has a higher error
+rate or restarts, and held if it is slower or has too little traffic. If the whole service degrades,
+the rollout steps back, even up to an hour after it completes. Rollouts run in the registry and
+continue if this command exits.
 
-A rollout of several services moves as one. Name any of its services to show or steer it.
-Name the group too, so that a late command cannot steer the rollout of another release.
+A multi-service rollout advances as a unit, and you can refer to it by any of its services. Include
+the group so that a delayed command can't affect a different release's rollout.
 
 Examples:
-  trimtab rollout start catalog v42           exit code 0: shipped, 5: rolled back, 6: held
-  trimtab rollout status                      live and recent rollouts
+  trimtab rollout start catalog v42           exit code 0: completed, 5: rolled back, 6: held
+  trimtab rollout status                      list active and recent rollouts
   trimtab rollout status catalog --watch
-  trimtab rollout promote catalog v42         make the next step now
-  trimtab rollout abort catalog v42           go back now";
+  trimtab rollout promote catalog v42         advance to the next step now
+  trimtab rollout abort catalog v42           roll back now";
 
 #[derive(Debug, Args)]
 pub(crate) struct RolloutArgs {
@@ -42,28 +46,28 @@ pub(crate) struct RolloutArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start to ship a release, of one service or of several at once
+    /// Start a rollout of one or more services
     #[command(after_help = start::EXAMPLES)]
     Start(Box<start::StartArgs>),
-    /// Show a rollout and its evidence, or list rollouts
+    /// Show a rollout and its canary analysis, or list rollouts
     Status(status::StatusArgs),
-    /// Wait until a rollout is shipped, rolled back, held or paused
+    /// Wait until a rollout is completed, rolled back, held or paused
     #[command(after_help = wait::EXAMPLES)]
     Wait(wait::WaitArgs),
-    /// Stay at the current step. Failures still roll the release back
+    /// Pause at the current step. A failing canary is still rolled back
     Pause(update::UpdateArgs),
-    /// End a pause. The step must still pass the analysis
+    /// Resume a paused rollout. The current step must still pass canary analysis
     Resume(update::UpdateArgs),
-    /// Make the next step now, whatever the analysis says
+    /// Advance to the next step now, regardless of canary analysis
     Promote {
-        /// Give the canary all calls now
+        /// Skip the remaining steps and send all traffic to the canary
         #[arg(long)]
         all: bool,
 
         #[command(flatten)]
         args: update::TrafficUpdateArgs,
     },
-    /// Roll the release back now, also if it is shipped: then GROUP is required
+    /// Roll back the release now. GROUP is required if the rollout has already completed
     Abort(update::TrafficUpdateArgs),
 }
 

@@ -1,4 +1,4 @@
-//! `trimtab rules`: shows and changes the rules that route calls by their request.
+//! `trimtab rules`: shows or changes the rules that route requests by header, cookie or path.
 
 use clap::{ArgGroup, Args};
 use trimtab_admin::change::{ServiceShift, ShiftTarget};
@@ -13,18 +13,18 @@ use crate::output::route::route_line;
 use crate::output::rules;
 
 pub(crate) const EXAMPLES: &str = "\
-Without a condition, the command lists the rules. The first rule that matches a call decides. Other
-calls follow the weights. A service has at most 16 rules. A rollback or teardown of a group removes
-its rules.
+With no condition, lists the service's rules. The first matching rule wins, and unmatched requests
+are routed by weight. A service can have up to 16 rules. Rolling back or tearing down a group
+removes its rules.
 
-Anyone can send a header or a cookie: a rule is no access control.
-DNS and Eureka callers cannot obey rules.
+Don't use rules for access control, since anyone can set a header or cookie.
+DNS and Eureka callers don't support rules.
 
 Examples:
   trimtab rules catalog
   trimtab rules catalog --header x-tester=alice --to v42
-  trimtab rules catalog --header 'x-tester=qa-*' --to v42        a prefix
-  trimtab rules catalog --cookie beta --to v42 --fallback        any value
+  trimtab rules catalog --header 'x-tester=qa-*' --to v42        match a prefix
+  trimtab rules catalog --cookie beta --to v42 --fallback        match any value
   trimtab rules catalog --path-prefix /shop.Catalog/Search --to v42
   trimtab rules catalog --header x-tester=alice --remove";
 
@@ -32,7 +32,7 @@ Examples:
 #[command(group = ArgGroup::new("condition").requires("action"))]
 #[command(group = ArgGroup::new("action").requires("condition"))]
 pub(crate) struct RulesArgs {
-    /// The service
+    /// Service name
     service: String,
 
     /// Match a header or gRPC metadata: NAME=VALUE, NAME=PREFIX*, or NAME for any value
@@ -43,23 +43,23 @@ pub(crate) struct RulesArgs {
     #[arg(long, value_name = "MATCH", group = "condition")]
     cookie: Option<String>,
 
-    /// Match the start of the path. The path of a gRPC call is /PACKAGE.SERVICE/METHOD
+    /// Match a path prefix. gRPC paths have the form /PACKAGE.SERVICE/METHOD
     #[arg(long, value_name = "PREFIX", group = "condition")]
     path_prefix: Option<String>,
 
-    /// Send the calls that match to this group. It replaces a rule with the same condition
+    /// Route matching requests to this group, replacing any rule with the same condition
     #[arg(long, value_name = "GROUP", group = "action")]
     to: Option<String>,
 
-    /// Let the calls follow the weights while the group has no ready instance [default: they fail]
+    /// Route matching requests by weight if the group has no ready instances [default: fail them]
     #[arg(long, requires = "to", conflicts_with_all = ["remove", "clear"])]
     fallback: bool,
 
-    /// Put the rule before all others [default: a new rule is the last]
+    /// Evaluate this rule first [default: new rules go last]
     #[arg(long, requires = "to", conflicts_with_all = ["remove", "clear"])]
     first: bool,
 
-    /// Give calls to a group that was rolled back. --force does not
+    /// Allow routing to a group that was rolled back. Not implied by --force
     #[arg(long, requires = "to", conflicts_with_all = ["remove", "clear"])]
     retry: bool,
 
@@ -114,7 +114,7 @@ fn rules_text(current: &GetRouteResponse) -> String {
         "other"
     };
     format!(
-        "{service}: route set by revision {}\n{}{others} calls follow the weights: {}\n",
+        "{service}: route set by revision {}\n{}{others} requests are routed by weight: {}\n",
         current.route_revision,
         rules::lines(route),
         route_line(route)
@@ -133,7 +133,7 @@ impl RulesArgs {
         header.or(cookie.map(Condition::Cookie)).or(path)
     }
 
-    /// The rules after the rule with this condition is set or removed.
+    /// Returns `rules` with the rule for `condition` added, replaced or removed.
     fn edited(&self, mut rules: Vec<Rule>, condition: &Condition) -> Vec<Rule> {
         let is_same = |rule: &Rule| rule.condition.as_ref() == Some(condition);
         let position = rules.iter().position(is_same).unwrap_or(rules.len());

@@ -1,8 +1,12 @@
-//! `trimtab run`: runs a program of any kind as an instance.
+//! `trimtab run`: supervises an arbitrary application and registers it as an instance.
 //!
-//! [`supervisor`] makes the decisions, without I/O or a clock. [`executor`] handles processes,
-//! signals and timers. [`registration`] is a task that brings the registration to the desired
-//! status. So a slow registry delays neither checks nor signals.
+//! [`supervisor`] is a state machine with no I/O or clock. [`executor`] feeds it signals, timers
+//! and health check results, and carries out the effects that it returns. [`registration`] runs as
+//! a separate task that reconciles the registry with the desired status, so a slow registry never
+//! delays health checks or signal handling.
+//!
+//! The instance only becomes ready after a health check passes. Graceful shutdown drains it, stops
+//! the child and then deregisters, in that order.
 
 mod address;
 mod connections;
@@ -47,33 +51,32 @@ use crate::output::Output;
 use crate::registration_args::RegistrationArgs;
 
 pub(crate) const EXAMPLES: &str = "\
-Starts the program and registers it. Until its check passes, and while checks fail, the instance
-is STARTING and gets no new calls. On SIGTERM or Ctrl-C, and when its group is torn down, the
-instance is DRAINING until every caller has confirmed and no connection to its port is open. Then
-the process group of the program gets the stop signal. The instance is deregistered when these
-processes have ended.
+Starts your application and registers it. The instance is STARTING, and receives no new requests,
+until its health check passes and whenever it is unhealthy.
 
-A second SIGTERM skips the wait, a third kills the program. Other signals are passed on to it,
-except for SIGKILL, SIGSTOP, SIGTSTP and those that report a fault, such as SIGSEGV.
-The command exits with the exit code of the program, or with 0 after a teardown. The program gets
-the variables TRIMTAB_SERVICE, TRIMTAB_GROUP, TRIMTAB_INSTANCE_ID, TRIMTAB_ADDRESS, TRIMTAB_ZONE,
-TRIMTAB_ENDPOINTS, TRIMTAB_TLS, TRIMTAB_SERVES_TLS and TRIMTAB_REGISTER=false. Its gRPC clients can
-call xds:///SERVICE without a bootstrap file: it gets GRPC_XDS_BOOTSTRAP_CONFIG, unless a bootstrap
-is set.
+On SIGTERM, Ctrl-C or a teardown, the instance is DRAINING until every caller has acknowledged and
+all connections to its port have closed. The application's process group then receives the stop
+signal, and the instance is deregistered once those processes exit. A second SIGTERM skips the wait,
+and a third kills the application. Other signals are forwarded, except for SIGKILL, SIGSTOP, SIGTSTP
+and fault signals such as SIGSEGV. The exit code is the application's, or 0 after a teardown.
+
+The application's environment includes TRIMTAB_SERVICE, TRIMTAB_GROUP, TRIMTAB_INSTANCE_ID,
+TRIMTAB_ADDRESS, TRIMTAB_ZONE, TRIMTAB_ENDPOINTS, TRIMTAB_TLS, TRIMTAB_SERVES_TLS and
+TRIMTAB_REGISTER=false. Unless you provide an xDS bootstrap, GRPC_XDS_BOOTSTRAP_CONFIG is also set
+so that gRPC clients can dial xds:///SERVICE.
 
 Checks:
   tcp, tcp://HOST:PORT             accepts a connection
-  /PATH, http://HOST:PORT/PATH     answers a GET with a status from 200 to 399
-  https://HOST:PORT/PATH           the same over TLS. Accepts any certificate without --serves-tls
-  grpc, grpc://HOST:PORT/SERVICE   answers SERVING to grpc.health.v1.Health/Check
-  Without HOST:PORT, a check uses the address that callers connect to.
-  With --serves-tls, /PATH and grpc use TLS, and each check verifies the certificate that the
-  program serves.
+  /PATH, http://HOST:PORT/PATH     responds to a GET with a status from 200 to 399
+  https://HOST:PORT/PATH           the same over TLS; only verified with --serves-tls
+  grpc, grpc://HOST:PORT/SERVICE   returns SERVING from grpc.health.v1.Health/Check
+  HOST:PORT defaults to the registered address. With --serves-tls, /PATH and grpc use TLS, and every
+  check verifies the application's certificate.
 
 Groups:
-  Rolling update (a Kubernetes Deployment, one machine after another): one fixed group, for example
-  --group main. With a group for each release, the last old instance would get all calls.
-  New instances beside the old ones, then `trimtab switch`: one group for each release.
+  For blue/green deploys with `trimtab switch`, use one group per release.
+  For rolling updates, such as a Kubernetes Deployment's, use a fixed name such as --group main.
+  With one group per release, the last old instance would end up receiving all traffic.
 
 Examples:
   trimtab run --service catalog --group v42 --port 8080 -- ./server --port 8080
@@ -82,30 +85,30 @@ Examples:
   trimtab run --service catalog --group main --host \"$POD_IP\" --port 8080 \\
       --check http://127.0.0.1:8081/ready --stop-timeout 30s -- java -jar app.jar";
 
-/// The log level of the client crate. It logs a lost lease, for example.
+/// Default log filter, which lets through client warnings such as a lost lease.
 const LOG_DEFAULT: &str = "warn";
 
 const DRAIN_DELAY_DEFAULT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
-    /// The program and its arguments
+    /// Application to run, followed by its arguments
     #[arg(last = true, required = true, value_name = "PROGRAM")]
     program: Vec<OsString>,
 
-    /// The service
+    /// Service name
     #[arg(long)]
     service: String,
 
-    /// The group: one fixed name for rolling updates, else the release
+    /// Group name: the release, or a fixed name for rolling updates
     #[arg(long)]
     group: String,
 
-    /// The port that callers connect to
+    /// Port that callers connect to
     #[arg(long, required_unless_present = "address", conflicts_with = "address")]
     port: Option<u16>,
 
-    /// The host that callers connect to, with --port
+    /// Host that callers connect to, used with --port
     #[arg(
         long,
         env = "TRIMTAB_HOST",
@@ -114,7 +117,7 @@ pub(crate) struct RunArgs {
     )]
     host: String,
 
-    /// The address that callers connect to, instead of --host and --port
+    /// Address that callers connect to, as an alternative to --host and --port
     #[arg(long, value_name = "HOST:PORT")]
     address: Option<String>,
 
@@ -128,54 +131,54 @@ pub(crate) struct RunArgs {
     shutdown: ShutdownFlags,
 }
 
-/// When it counts as able to serve.
+/// Health check flags.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Checks")]
 struct CheckFlags {
-    /// How to check that the program is ready: see below
+    /// Health check that determines readiness (see below)
     #[arg(long, default_value = "tcp")]
     check: String,
 
-    /// Time between two checks
+    /// Interval between health checks
     #[arg(long, value_parser = positive_duration, default_value = "2s", value_name = "DURATION")]
     check_interval: Duration,
 
-    /// Time limit for one check
+    /// Timeout for each health check
     #[arg(long, value_parser = positive_duration, default_value = "1s", value_name = "DURATION")]
     check_timeout: Duration,
 
-    /// Failed checks in a row after which it gets no new calls
+    /// Consecutive failures before the instance stops receiving new requests
     #[arg(long, default_value = "3", value_name = "CHECKS")]
     failure_threshold: NonZeroU32,
 
-    /// Passed checks in a row after which it gets calls again
+    /// Consecutive successes before the instance receives requests again
     #[arg(long, default_value = "1", value_name = "CHECKS")]
     success_threshold: NonZeroU32,
 
-    /// Stop the program if no check has passed after this time
+    /// Stop the application if no health check passes within this time
     #[arg(long, value_parser = positive_duration, default_value = "1m", value_name = "DURATION")]
     start_timeout: Duration,
 }
 
-/// How it ends.
+/// Graceful shutdown flags.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "End")]
+#[command(next_help_heading = "Shutdown")]
 struct ShutdownFlags {
-    /// Send the stop signal after this time if calls may still be in flight [default: --timeout or
-    /// 10s, plus --drain-delay if that is given]
+    /// Maximum time to wait for in-flight requests before sending the stop signal [default:
+    /// --timeout or 10s, plus any explicit --drain-delay]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     drain_timeout: Option<Duration>,
 
-    /// Minimum time between the confirmation of the drain and the stop signal, for callers that
-    /// cannot confirm [default: 1s]
+    /// Minimum delay between the drain being acknowledged and the stop signal, to cover callers
+    /// that don't send acks [default: 1s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     drain_delay: Option<Duration>,
 
-    /// The signal that stops the program and its process group
+    /// Signal to send to the application's process group on shutdown
     #[arg(long, value_enum, ignore_case = true, default_value_t = StopSignal::Term)]
     stop_signal: StopSignal,
 
-    /// Kill the program if it still runs this long after the stop signal
+    /// Kill the application if it is still running this long after the stop signal
     #[arg(long, value_parser = duration, default_value = "10s", value_name = "DURATION")]
     stop_timeout: Duration,
 }
@@ -205,22 +208,21 @@ pub(crate) async fn run(
 
     let part_of = format!("{}/{}", args.service, args.group);
     let zone = args.instance.zone.as_deref().unwrap_or_default();
-    // The relay serves until it is dropped, so `relay` must live to the end of this function. Most
-    // programs do not use the relay, so a failure to start it is only logged.
+    // The relay stops when dropped, so it must stay in scope until the child exits. Most
+    // applications don't use it, so failing to start it isn't fatal.
     let relay = XdsRelay::start(global, output, &plan.log.id, zone, &part_of).await;
     match &relay {
         Ok(relay) => plan
             .program
             .extend_env(relay.iter().map(XdsRelay::variable)),
-        Err(error) => tracing::info!(?error, "the program gets no bootstrap for xDS"),
+        Err(error) => tracing::info!(?error, "failed to start the xDS relay; the application won't get an xDS bootstrap"),
     }
 
     supervise(plan).await?.into_exit_code()
 }
 
 impl RunArgs {
-    /// Creates the plan. This reports all errors that can be found without the registry, before the
-    /// program is started.
+    /// Builds the plan, validating everything that can be checked locally before the child starts.
     fn plan(&self, global: &GlobalArgs, output: Output) -> Result<Plan, CliError> {
         let address = match (&self.address, self.port) {
             (Some(address), _) => Address::parse(address),
@@ -236,7 +238,7 @@ impl RunArgs {
         let credentials = global.credentials()?;
         let served_credentials = if flags.serves_tls { credentials } else { None };
         if flags.serves_tls && served_credentials.is_none() {
-            let message = "--serves-tls needs the certificate of the instance: --tls DIR";
+            let message = "--serves-tls requires the instance's certificate; pass it with --tls DIR";
             return Err(CliError::invalid_argument(message));
         }
         let check = Check::parse(&self.checks.check, &address, served_credentials.as_ref())
@@ -282,9 +284,9 @@ impl RunArgs {
         let drain_timeout = match self.shutdown.drain_timeout {
             Some(timeout) if delay > Some(timeout) => {
                 let message =
-                    "--drain-delay is longer than --drain-timeout, which would end it early";
+                    "--drain-delay is longer than --drain-timeout";
                 return Err(CliError::new(ErrorReason::InvalidArgument, message)
-                    .hint("leave --drain-timeout out, or raise it"));
+                    .hint("increase --drain-timeout or omit it"));
             }
             Some(timeout) => timeout,
             None => global.timeout.unwrap_or(DRAIN_TIMEOUT) + delay.unwrap_or_default(),
@@ -305,7 +307,7 @@ impl RunArgs {
         })
     }
 
-    /// Returns the environment variables of the program.
+    /// Returns the environment variables to set for the child.
     fn environment(
         &self,
         id: &str,
@@ -319,8 +321,8 @@ impl RunArgs {
             ("TRIMTAB_INSTANCE_ID", id.to_owned()),
             ("TRIMTAB_ADDRESS", address.to_owned()),
             ("TRIMTAB_ZONE", zone),
-            // This command registers the instance. So a program with the client crate must not
-            // register itself, and must use TLS exactly if the registration says so.
+            // The supervisor owns the registration, so a child that uses the client crate must not
+            // register itself, and its TLS setting must match the registered one.
             ("TRIMTAB_REGISTER", "false".to_owned()),
             ("TRIMTAB_SERVES_TLS", self.instance.serves_tls.to_string()),
             ("TRIMTAB_ENDPOINTS", global.endpoints.clone()),

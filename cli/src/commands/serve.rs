@@ -1,4 +1,4 @@
-//! `trimtab serve`: runs a replica of the registry.
+//! `trimtab serve`: runs a registry replica.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,10 +17,11 @@ use crate::output::{Output, queue};
 use crate::signals::{replica_shutdown_requested, stdin_lines};
 
 pub(crate) const EXAMPLES: &str = "\
-Without arguments: one replica on loopback. With --peers, the replicas create a cluster when all of
-them run. With --join, the replica waits for `trimtab cluster add`. The command prints one line when
-the replica is ready. Log lines go to stderr. TRIMTAB_LOG selects them, for example info or
-trimtab_server=debug.
+By default, runs a single replica on the loopback interface. With --peers, the replicas form a
+cluster once they are all running. With --join, the replica waits for `trimtab cluster add`.
+
+The command prints one line to stdout when the replica is ready. Logs go to stderr, and you can
+filter them by setting TRIMTAB_LOG to a value such as info or trimtab_server=debug.
 
 Examples:
   trimtab serve
@@ -29,9 +30,9 @@ Examples:
   trimtab serve --xds 127.0.0.1:7080 --dns 127.0.0.1:7053 --http 127.0.0.1:7090
   trimtab serve --eureka 127.0.0.1:8761
   trimtab serve --id 4 --listen 127.0.0.1:7074 --join 127.0.0.1:7071,127.0.0.1:7072
-  trimtab serve --listen 10.0.0.1:7070 --tls certs/replica-1    for other machines: trimtab cert";
+  trimtab serve --listen 10.0.0.1:7070 --tls certs/replica-1    serve remote clients over TLS";
 
-/// The log filter if TRIMTAB_LOG is not set.
+/// Log filter used when `TRIMTAB_LOG` is unset.
 const LOG_DEFAULT: &str = "warn,trimtab_server=info,trimtab_tls=info";
 
 #[derive(Debug, Args)]
@@ -39,7 +40,7 @@ pub(crate) struct ServeCommand {
     #[command(flatten)]
     settings: ServeArgs,
 
-    /// Format of log lines
+    /// Log format
     #[arg(
         long,
         env = "TRIMTAB_LOG_FORMAT",
@@ -49,18 +50,18 @@ pub(crate) struct ServeCommand {
     )]
     log_format: LogFormat,
 
-    /// Stop when stdin ends: for a parent that should not leave a replica behind
+    /// Exit when stdin closes, so that the replica doesn't outlive its parent process
     #[arg(long, hide = true)]
     until_stdin_closes: bool,
 }
 
-/// The output when the replica serves.
+/// Printed once the replica is ready to serve.
 #[derive(Debug, Serialize)]
 struct Ready {
     replica: u64,
     address: String,
     data_dir: String,
-    /// The addresses of other protocols, if they are enabled.
+    /// This and the following addresses are only set if their listener is enabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     xds: Option<SocketAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -101,8 +102,10 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Runs a replica until it ends. Returns true if it must start again, because it gave up its
-/// new registry and returns to an older cluster.
+/// Runs a replica until it stops.
+///
+/// Returns `true` if it has abandoned a newly created cluster and must restart to rejoin an older
+/// one.
 async fn run_replica(
     config: Config,
     mut stop: Pin<&mut impl Future<Output = io::Result<()>>>,
@@ -113,8 +116,8 @@ async fn run_replica(
     let replica = config.id.0;
     let data_dir = config.data_dir.display().to_string();
 
-    // With an empty data directory, the start may wait for the other replicas. A signal must be
-    // able to end that wait.
+    // With an empty data directory, startup may block waiting for peers, so it must be
+    // interruptible.
     let node = tokio::select! {
         started = Node::start(config) => started.map_err(|error| failed(&error))?,
         stopped = stop.as_mut() => {
@@ -143,7 +146,7 @@ async fn run_replica(
     must_restart
 }
 
-/// Prints a line when the replica serves. Returns only if the replica fails.
+/// Announces when the replica is ready, then waits. Only returns if the replica fails.
 async fn serve(node: &Node, ready: &Ready, output: Output) -> Result<(), CliError> {
     let fatal = |reason: String| CliError::new(ErrorReason::Failed, reason);
     node.ready().await.map_err(fatal)?;
@@ -171,7 +174,7 @@ async fn serve(node: &Node, ready: &Ready, output: Output) -> Result<(), CliErro
     Err(fatal(node.failed().await))
 }
 
-/// Waits for the end of stdin, if the flag for that is set.
+/// Resolves when stdin closes. Never resolves without `--until-stdin-closes`.
 async fn closed(stdin: &mut Option<mpsc::Receiver<String>>) {
     match stdin {
         Some(lines) => while lines.recv().await.is_some() {},

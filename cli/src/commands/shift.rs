@@ -13,28 +13,28 @@ use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 
 pub(crate) const EXAMPLES: &str = "\
-Groups that are not named get no calls. The change is atomic: every caller sees all of it or none.
+Groups that you omit receive no traffic. The change is atomic, so callers never see partial weights.
 
 Examples:
   trimtab shift catalog v41=90 v42=10
   trimtab shift catalog v41=99.9% v42=0.1% --expect-revision 8810
-  trimtab shift catalog v41=50 v42=50 --min-ready 20 --reason 'half way' --timeout 1m";
+  trimtab shift catalog v41=50 v42=50 --min-ready 20 --reason halfway --timeout 1m";
 
 #[derive(Debug, Args)]
 pub(crate) struct ShiftArgs {
-    /// The service
+    /// Service name
     service: String,
 
-    /// Each group's share in percent, up to two decimals; together 100
+    /// Each group's percentage of traffic, with up to two decimals. Must add up to 100
     #[arg(required = true, value_name = "GROUP=SHARE")]
     weights: Vec<GroupShare>,
 
-    /// How many ready instances each group with a higher share must have [default: enough capacity
+    /// Minimum number of ready instances in each group that gains traffic [default: enough capacity
     /// for its new share]
     #[arg(long, value_name = "N")]
     min_ready: Option<u32>,
 
-    /// Give calls to a group that was rolled back. --force does not
+    /// Allow routing to a group that was rolled back. Not implied by --force
     #[arg(long)]
     retry: bool,
 
@@ -58,14 +58,14 @@ pub(crate) async fn run(args: &ShiftArgs, context: &Context) -> Result<(), CliEr
     change::shift(context, &args.change, args.retry, &[shift]).await
 }
 
-/// Converts shares to weights. Each group must have one share, and the sum must be 100 %.
+/// Converts shares to basis points, checking that groups are unique and the total is 100%.
 fn weights(shares: &[GroupShare]) -> Result<BTreeMap<String, u32>, CliError> {
     let invalid = |message: String| CliError::new(ErrorReason::InvalidArgument, message);
     let mut weights = BTreeMap::new();
     for GroupShare { group, share } in shares {
         let earlier = weights.insert(group.clone(), share.basis_points());
         if earlier.is_some() {
-            return Err(invalid(format!("group {group} is given two shares")));
+            return Err(invalid(format!("group {group} is listed twice")));
         }
     }
 
@@ -86,7 +86,7 @@ impl FromStr for GroupShare {
         let (group, share) = text
             .split_once('=')
             .filter(|(group, _)| !group.is_empty())
-            .ok_or_else(|| format!("{text:?} is not GROUP=SHARE, for example v42=10"))?;
+            .ok_or_else(|| format!("expected GROUP=SHARE, such as v42=10, but got {text:?}"))?;
         Ok(Self {
             group: group.to_owned(),
             share: share.parse()?,
@@ -104,15 +104,15 @@ mod tests {
     }
 
     #[test]
-    fn shares_that_sum_to_the_whole_are_weights() {
+    fn shares_convert_to_basis_points() {
         let weights = read(&["v41=99.99", "v42=0.01%"]).unwrap();
         assert_eq!(weights["v41"], 9_999);
         assert_eq!(weights["v42"], 1);
     }
 
     #[test]
-    fn a_group_has_one_share() {
+    fn duplicate_group_is_rejected() {
         let failure = read(&["v41=50", "v41=50"]).unwrap_err();
-        assert_eq!(failure.to_text(), "error: group v41 is given two shares");
+        assert_eq!(failure.to_text(), "error: group v41 is listed twice");
     }
 }

@@ -1,4 +1,4 @@
-//! `trimtab snapshot`: saves the registry's whole state to a file, and restores it.
+//! `trimtab snapshot`: backs up, inspects and restores the registry's state.
 
 mod info;
 mod inspect;
@@ -21,13 +21,14 @@ use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 
 pub(crate) const EXAMPLES: &str = "\
-A snapshot has the routes, groups, instances and histories of one revision. It can only be restored
-as a new cluster, not as a replica of the old one. docs/guides/disaster-recovery.md shows each step.
+A snapshot contains all routes, groups, instances and history as of one revision. Restoring it
+always creates a new cluster, so it can't be used to replace a replica in an existing one. For the
+full procedure, see docs/guides/disaster-recovery.md.
 
 Examples:
-  trimtab snapshot save registry.snap                        of the running registry
+  trimtab snapshot save registry.snap                        back up the running registry
   trimtab snapshot inspect registry.snap
-  trimtab snapshot inspect --data-dir /var/lib/trimtab       of a stopped replica
+  trimtab snapshot inspect --data-dir /var/lib/trimtab       inspect a stopped replica
   trimtab snapshot save registry.snap --data-dir /var/lib/trimtab
   trimtab snapshot restore registry.snap --data-dir /var/lib/trimtab-new";
 
@@ -39,19 +40,19 @@ pub(crate) struct SnapshotArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Write the state of the registry, or of a stopped replica, to a file
+    /// Save a snapshot of the running registry or a stopped replica
     #[command(after_help = save::EXAMPLES)]
     Save(SaveArgs),
-    /// Show the contents of a snapshot file, or of the data directory of a stopped replica
+    /// Summarize a snapshot file or a stopped replica's data directory
     #[command(after_help = inspect::EXAMPLES)]
     Inspect(InspectArgs),
-    /// Create the data directory of a new cluster from a snapshot file
+    /// Restore a snapshot into a new cluster's data directory
     #[command(after_help = restore::EXAMPLES)]
     Restore(RestoreArgs),
 }
 
 impl SnapshotArgs {
-    /// Whether the command sends requests to the registry.
+    /// Returns whether the command contacts the registry.
     pub(crate) fn uses_registry(&self) -> bool {
         matches!(&self.command, Command::Save(args) if args.data_dir.is_none())
     }
@@ -65,7 +66,7 @@ pub(crate) async fn run(args: &SnapshotArgs, context: &Context) -> Result<(), Cl
     }
 }
 
-/// Reads and checks a snapshot file. `-` is stdin.
+/// Reads and verifies a snapshot from `path`, or from stdin if it's `-`.
 fn read_file(path: &Path) -> Result<SnapshotFile, CliError> {
     let read = if path == Path::new("-") {
         SnapshotFile::read_from(io::stdin().lock(), 0, Path::new("stdin"))
@@ -75,7 +76,7 @@ fn read_file(path: &Path) -> Result<SnapshotFile, CliError> {
     read.map_err(to_cli_error)
 }
 
-/// Converts an error. Refusals are reported with their own reason.
+/// Converts a backup error, reporting failed preconditions as [`ErrorReason::Rejected`].
 fn to_cli_error(error: BackupError) -> CliError {
     let is_rejection = matches!(
         error,

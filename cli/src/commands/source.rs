@@ -1,4 +1,4 @@
-//! `trimtab source`: the Kubernetes clusters that send their instances, and their namespaces.
+//! `trimtab source`: manages the Kubernetes clusters and namespaces that provide instances.
 
 use clap::{Args, Subcommand};
 use trimtab_admin::change::ChangeOptions;
@@ -13,11 +13,11 @@ use crate::output::format::format_seconds;
 use crate::output::table::{PLACEHOLDER, Table};
 
 pub(crate) const EXAMPLES: &str = "\
-A source is a Kubernetes cluster whose sync sends its Pods as instances. These instances have no
-lease: while a source is silent, they stay as they are.
+A source is a Kubernetes cluster whose sync controller registers its Pods as instances. These
+instances have no leases, so they stay registered if the source stops reporting.
 
-A new service belongs to the first namespace that has Pods for it, until `trimtab forget`. All other
-namespaces need `source allow`. So does the first namespace of a service that exists already.
+The first namespace to run Pods for a new service owns it until you run `trimtab forget`. Use
+`source allow` to add more namespaces, or to add the first namespace to an existing service.
 
 Examples:
   trimtab source list
@@ -33,22 +33,22 @@ pub(crate) struct SourceArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the sources, and the namespaces of each service
+    /// List sources and each service's allowed namespaces
     List,
-    /// Let a namespace have instances of a service
+    /// Allow a namespace to provide instances for a service
     Allow(NamespaceArgs),
-    /// Remove the instances that a namespace has of a service, and refuse new ones
+    /// Remove a namespace's instances from a service and reject new ones
     Deny(DenyArgs),
-    /// Remove all instances of a source, or of a namespace, that is gone
+    /// Remove all instances from a source or namespace that no longer exists
     Remove(RemoveArgs),
 }
 
 #[derive(Debug, Args)]
 struct NamespaceArgs {
-    /// The service. It need not exist yet
+    /// Service name. The service doesn't have to exist yet
     service: String,
 
-    /// For example kubernetes/shop, or the name of a link, such as link.west
+    /// A namespace such as kubernetes/shop, or a link such as link.west
     #[arg(value_name = "SOURCE/NAMESPACE", value_parser = parse_namespace)]
     namespace: (String, String),
 
@@ -61,18 +61,18 @@ struct DenyArgs {
     #[command(flatten)]
     args: NamespaceArgs,
 
-    /// Deny it even if the service then has no ready instance, or its calls go to this link
+    /// Proceed even if the service would have no ready instances, or has failed over to this link
     #[arg(long)]
     force: bool,
 }
 
 #[derive(Debug, Args)]
 struct RemoveArgs {
-    /// The source, or one of its namespaces
+    /// Source to remove, optionally limited to one namespace
     #[arg(value_name = "SOURCE[/NAMESPACE]")]
     source: String,
 
-    /// Remove them even if a service then has no ready instance
+    /// Proceed even if a service would be left with no ready instances
     #[arg(long)]
     force: bool,
 
@@ -93,7 +93,7 @@ fn parse_namespace(text: &str) -> Result<(String, String), &'static str> {
     match text.split_once('/') {
         Some((source, namespace)) => Ok((source.to_owned(), namespace.to_owned())),
         None if text.starts_with(link::PREFIX) => Ok((text.to_owned(), link::NAMESPACE.to_owned())),
-        None => Err("write SOURCE/NAMESPACE. `trimtab source list` shows the sources"),
+        None => Err("expected SOURCE/NAMESPACE; see `trimtab source list`"),
     }
 }
 
@@ -128,26 +128,26 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
         Command::Allow(args) => {
             let options = args.change.options(false);
             let response = admin.allow_source(&args.message(), &options).await;
-            let subject = format!("{} may have instances of {}", args.name(), args.service);
+            let subject = format!("{} is allowed to provide instances for {}", args.name(), args.service);
             (options, response, subject)
         }
         Command::Deny(DenyArgs { args, force }) => {
             let options = args.change.options(*force);
             let response = admin.deny_source(&args.message(), &options).await;
-            let subject = format!("{} is not allowed in {}", args.name(), args.service);
+            let subject = format!("{} is not allowed to provide instances for {}", args.name(), args.service);
             (options, response, subject)
         }
         Command::Remove(args) => {
             let options = args.change.options(args.force);
-            // An unset shell variable gives `SOURCE/`, which must not remove all namespaces of the
-            // source. So that text is sent whole, as the name of a source.
+            // `SOURCE/` usually comes from an unset shell variable and must not remove every
+            // namespace, so treat the whole string as a source name.
             let (source, namespace) = match args.source.split_once('/') {
                 Some((source, namespace)) if !namespace.is_empty() => (source, Some(namespace)),
                 _ => (args.source.as_str(), None),
             };
             let response = admin.remove_source(source, namespace, &options).await;
             let subject = format!(
-                "source {} has no instances until it sends them",
+                "source {} has no instances until it syncs again",
                 args.source
             );
             (options, response, subject)
@@ -166,13 +166,13 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
 
 fn summary(subject: &str, response: &SourceChange) -> String {
     match (response.changed, response.removed) {
-        (false, _) => format!("{subject}, as before\n"),
+        (false, _) => format!("{subject} (unchanged)\n"),
         (true, 0) => format!("{subject}\n"),
         (true, removed) if response.dry_run => {
-            format!("{subject}: instances that would be removed: {removed}\n")
+            format!("{subject}; instances that would be removed: {removed}\n")
         }
-        (true, 1) => format!("{subject}: 1 instance is removed\n"),
-        (true, removed) => format!("{subject}: {removed} instances are removed\n"),
+        (true, 1) => format!("{subject}; removed 1 instance\n"),
+        (true, removed) => format!("{subject}; removed {removed} instances\n"),
     }
 }
 
@@ -184,7 +184,7 @@ fn list(response: &ListSourcesResponse) -> String {
 
 fn source_table(sources: &[SourceStatus]) -> String {
     if sources.is_empty() {
-        return "no source is connected or has instances\n".to_owned();
+        return "no sources are connected or have instances\n".to_owned();
     }
 
     let mut table = Table::new(&["SOURCE", "INSTANCES", "CURRENT AS OF", "ACTIVE", "STANDBY"]);
@@ -200,24 +200,24 @@ fn source_table(sources: &[SourceStatus]) -> String {
     table.render()
 }
 
-/// Lists the sources and the namespaces whose instances may be outdated.
+/// Lists the sources and namespaces whose instances may be stale.
 fn problems(sources: &[SourceStatus]) -> String {
     let mut text = String::new();
     for source in sources.iter().filter(|source| !source.problem.is_empty()) {
         let SourceStatus { name, problem, .. } = source;
         text.push_str(&format!(
-            "\nsource {name} does not know its instances: {problem}\n"
+            "\nsource {name} cannot list its instances: {problem}\n"
         ));
     }
 
     for source in sources {
         for namespace in &source.stale_namespaces {
             let problem = match namespace.problem.as_str() {
-                "" => "the sync does not watch it",
+                "" => "the sync controller is not watching it",
                 problem => problem,
             };
             text.push_str(&format!(
-                "\n{}/{} is not current: {problem}\n",
+                "\n{}/{} is stale: {problem}\n",
                 source.name, namespace.name
             ));
         }
@@ -244,12 +244,14 @@ fn allowed_table(allowed: &[AllowedNamespace]) -> String {
     format!("\n{}", table.render())
 }
 
-/// Formats the age of a source's data. For a source without a stream, the age is only a lower
-/// bound, because a new leader does not know how long the source was silent before.
+/// Formats the age of a source's data.
+///
+/// For a disconnected source, this is a lower bound, because a new leader doesn't know how long the
+/// source was down before the election.
 fn current_as_of(source: &SourceStatus) -> String {
     let age = format_seconds(source.stale_for().unwrap_or_default());
     if source.active.is_empty() {
-        format!("{age} ago, or earlier")
+        format!("at least {age} ago")
     } else {
         format!("{age} ago")
     }

@@ -1,5 +1,4 @@
-//! `trimtab status`: shows the intended and the observed shares of a service's groups, and its
-//! alarms.
+//! `trimtab status`: shows alarms and each group's intended and observed share of traffic.
 
 use std::time::Duration;
 
@@ -22,45 +21,43 @@ use self::overview::Listing;
 mod overview;
 mod service;
 
-/// From this error rate on, the cell is shown as bad.
+/// Error rate at which a cell turns red.
 const ERROR_RATE_CRITICAL: f64 = 0.01;
 
 pub(crate) const EXAMPLES: &str = "\
-Services with alarms come first, and the likely cause of a failure comes before its symptoms. Calls,
-errors and latencies are those of the last 10 seconds. A dash means that none were reported.
-After a change of the route, OBSERVED is `settling` until all counted calls are
-newer than the change. P50 is the median latency, and P99 the 99th percentile, both accurate to
-about a third.
+Services with alarms are listed first, with a failure's likely cause above its symptoms. Request
+rates, error rates and latencies cover the last 10 seconds, and a dash means that nothing was
+reported. After a route change, OBSERVED shows `settling` until that window only contains requests
+made since the change. P50 and P99 are latency percentiles, accurate to within about a third.
 
-A group or a service without instances is shown as gone, and hidden after a day. Only the three most
+Groups and services with no instances are shown as gone, and hidden after a day. Only the three most
 recently stopped groups are shown, but a group with weight, a rule or traffic is never hidden.
 
 Examples:
   trimtab status                              all services
-  trimtab status catalog                      its groups, and callers that use an older route
-  trimtab status catalog --watch              the same, every second
+  trimtab status catalog                      one service's groups and lagging callers
+  trimtab status catalog --watch              refresh every second
   trimtab status --check > /dev/null          exit code 7 if there are alarms
   trimtab status catalog --output json | jq '.groups[] | {name, errors, latency_p99_ms}'";
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
-    /// The service [default: all]
+    /// Service name [default: all]
     service: Option<String>,
 
     /// Also show the stopped services and groups that are hidden by default
     #[arg(long)]
     all: bool,
 
-    /// Repeat every second, until Ctrl-C
+    /// Refresh every second until Ctrl-C
     #[arg(long, conflicts_with = "check")]
     watch: bool,
 
-    /// Exit with code 7 if there are alarms
+    /// Exit with code 7 if any alarms are firing, not counting warnings
     #[arg(long)]
     check: bool,
 }
 
-/// The data that is shown.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 enum StatusReport {
@@ -101,7 +98,7 @@ impl StatusReport {
         }
     }
 
-    /// The number of alarms that fail `--check`.
+    /// Returns the number of alarms that fail `--check`, which excludes warnings.
     fn alarms(&self) -> usize {
         let fails_check = |alarm: &&Alarm| alarm.severity() != Severity::Warning;
         match self {
@@ -111,7 +108,7 @@ impl StatusReport {
     }
 }
 
-/// Shows the state of a rollout after `indent`, with the command that shows the rest.
+/// Renders a rollout's summary, followed by the command that shows its details.
 fn rollout_line(indent: &str, rollout: &Rollout) -> String {
     let label = format!("{indent}{}:", rollout::noun(rollout));
     let style = rollout::style(rollout);
@@ -130,8 +127,8 @@ fn callers_cell(confirmed: u32, callers: u32) -> Cell {
     Cell::styled(text, style)
 }
 
-/// Shows the calls per second, as the console does. Without calls it shows a dash and not 0,
-/// because a caller may report nothing.
+/// Formats a request rate the same way as the console. Shows a dash rather than 0, since some
+/// callers don't report their traffic.
 fn rate_cell(requests: u64, window: Option<Duration>) -> Cell {
     match window {
         Some(window) if requests > 0 && !window.is_zero() => {

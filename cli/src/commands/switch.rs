@@ -1,4 +1,4 @@
-//! `trimtab switch`: sends all calls to one group, for one service or for several services at once.
+//! `trimtab switch`: atomically sends all traffic to one group, for one or more services.
 
 use clap::Args;
 use trimtab_admin::change::{ServiceShift, ShiftTarget};
@@ -9,17 +9,17 @@ use crate::context::Context;
 use crate::error::CliError;
 
 pub(crate) const EXAMPLES: &str = "\
-The instances of the other groups keep running. `trimtab rollback` gives them their calls back at
-once. Several services switch at one revision, all or none.
+The other groups keep running, so `trimtab rollback` can restore their traffic immediately. If you
+specify several services, they are switched atomically.
 
-Refused without --force if the group clearly fails more calls than the groups it replaces, or is
-clearly slower. For an hour afterwards, an alarm compares the service with the time before.
+The switch requires --force if the group has a clearly higher error rate or latency than the groups
+it replaces. For the next hour, an alarm fires if the service performs worse than it did before.
 
-A release whose latest bake is running or didn't pass needs --force too. A switch to a standby group
-counts as a return to the old release, so deploy a new build under a reused name with `canary` first.
+A release whose latest bake is running or didn't pass also requires --force. Switching to a standby
+group counts as returning to an old release, so if a new build reuses a name, run `canary` first.
 
-During a rollout, a switch to its canary is refused: use `trimtab rollout promote --all`. A switch
-to any other group is made, and ends the rollout.
+During a rollout, switching to its canary is rejected; use `trimtab rollout promote --all` instead.
+Switching to any other group ends the rollout.
 
 Examples:
   trimtab switch catalog v42
@@ -29,16 +29,16 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct SwitchArgs {
-    /// SERVICE GROUP, or SERVICE=GROUP for each of several services
+    /// A service and group, or one SERVICE=GROUP pair per service
     #[arg(required = true, value_name = "SERVICE GROUP | SERVICE=GROUP ...")]
     targets: Vec<String>,
 
-    /// How many ready instances the group must have [default: the capacity of the instances that
-    /// get the calls now]
+    /// Minimum number of ready instances in the group [default: enough to match the capacity
+    /// currently serving traffic]
     #[arg(long, value_name = "N")]
     min_ready: Option<u32>,
 
-    /// Give calls to a group that was rolled back. --force does not
+    /// Allow routing to a group that was rolled back. Not implied by --force
     #[arg(long)]
     retry: bool,
 

@@ -1,4 +1,4 @@
-//! `trimtab teardown`: shuts down a release that gets no more calls.
+//! `trimtab teardown`: shuts down a release that no longer receives traffic.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,74 +19,73 @@ use crate::error::{CliError, ErrorReason};
 use crate::output::format::{format_count, format_duration};
 use crate::output::table::Table;
 
-/// The interval between checks whether the instances are gone.
+/// How often to check whether the instances have deregistered.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The interval between requests while the group is still in use.
+/// How often to retry the teardown while the group is still in use.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time that must be left to repeat a request. With less time, the time limit could cut the
-/// request off, and the command would not know whether the teardown was made.
+/// Minimum time that must remain for a retry. Timing out mid-request would leave the teardown's
+/// outcome unknown.
 const REQUEST_MARGIN: Duration = Duration::from_millis(2_500);
 
-/// The default of `--idle-for` in the registry.
+/// The registry's default for `--idle-for`.
 const IDLE_FOR_DEFAULT: Duration = Duration::from_secs(30);
 
 pub(crate) const EXAMPLES: &str = "\
-The instances of the group drain, deregister and exit. A rollback to the group is then impossible.
-The command first waits until the group is no longer in use, and returns when the instances are
-gone. Without --timeout, it waits for the group 30s longer than --idle-for.
+Waits until the group is idle, tells its instances to drain and exit, and returns once they have
+deregistered. You can't roll back to the group afterward. Unless you set --timeout, the command
+waits up to --idle-for plus 30s for the group to become idle.
 
-Trimtab does not stop Kubernetes Pods. They get no new calls, and the group stays RETIRING until you
-delete them. The command returns when their calls have ended, and names the Deployment to delete.
-It cannot stop instances of Eureka's API either.
+Trimtab can't stop Kubernetes Pods or Eureka instances. They receive no new requests, and the group
+stays RETIRING until you stop them. The command returns once their in-flight requests complete, and
+prints what to delete.
 
-Refused while the group has weight or calls in flight, while a caller has not confirmed the route,
-or if the group was called within --idle-for. --force overrules these checks, except the one for
-weight. If the service has only this group, --force overrules that too, and ends the service.
-That deletes its history, so it requires the operator role.
+The teardown is rejected if:
+  - The group has weight. --force only overrides this for a service's last group, which deletes the
+    service and its history and requires the operator role.
+  - The group has in-flight requests, it received traffic within --idle-for, or a caller hasn't
+    acknowledged the route. Override with --force.
+  - Its replacement has an alarm or didn't pass its latest bake, so you may still need to roll back.
+    Override with --ignore-alarms. A bake that is still running or held must finish first.
 
-Also rejected while the release that replaced the group has an alarm or didn't pass its latest bake,
-because a rollback would need the group. --ignore-alarms overrules only this check. A bake that is
-still running or held has to end first.
+--replaced-by succeeds if there is nothing left to tear down. It warns about and skips any group
+with a self-registered process that started after the switch, since that may be the next build.
 
---replaced-by succeeds if there is nothing left to tear down. It skips, with a warning, a group with
-a self-registered process that started after the switch, because that may be the next build.
-
-For long streams, use --end-streams-after 10m instead of --force. The group then gets no new calls.
-Its instances are told to stop when their last call has ended, after 10 minutes at the latest. Their
-own grace period follows. You may interrupt the command: the registry does the work.
-`trimtab status` shows the calls in flight. To change the time, repeat the command with another one.
+For long-lived streams, use --end-streams-after instead of --force. The group stops receiving new
+requests, and its instances begin their graceful shutdown once the last request completes or the
+time is up. The registry handles this, so it's safe to interrupt the command, or to rerun it with a
+different duration. `trimtab status` shows the remaining in-flight requests.
 
 Examples:
   trimtab teardown catalog v41
   trimtab teardown catalog --replaced-by v42
   trimtab teardown catalog v41 --idle-for 5m
   trimtab teardown catalog v41 --end-streams-after 10m
-  trimtab teardown catalog v41 --timeout 2m --reason 'v42 works well'";
+  trimtab teardown catalog v41 --timeout 2m --reason 'v42 is stable'";
 
 #[derive(Debug, Args)]
 pub(crate) struct TeardownArgs {
-    /// The service
+    /// Service name
     service: String,
 
-    /// The group to tear down
+    /// Group to tear down
     #[arg(required_unless_present = "replaced_by")]
     group: Option<String>,
 
-    /// Tear down the releases that this group replaced. It must have all traffic
+    /// Tear down the releases replaced by this group, which must be receiving all traffic
     #[arg(long, value_name = "GROUP", conflicts_with = "group")]
     replaced_by: Option<String>,
 
-    /// Required time without calls to the group [default: 30s, or 0s with --end-streams-after]
+    /// How long the group must have been idle [default: 30s, or 0s with --end-streams-after]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     idle_for: Option<Duration>,
 
-    /// Accept calls in flight. The instances stop when these calls have ended, or after this time
+    /// Give in-flight requests up to this long to complete, then stop the instances
     #[arg(long, value_parser = positive_duration, value_name = "DURATION")]
     end_streams_after: Option<Duration>,
 
-    /// Tear it down although the release that has replaced it has an alarm, or didn't pass its bake
+    /// Proceed even if the replacement release has an alarm or didn't pass its bake
     #[arg(long)]
     ignore_alarms: bool,
 
@@ -136,8 +135,7 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
     retirement.finish(&groups.join(" + "), context)
 }
 
-/// Sends the teardown. If the command waits, it repeats the request while the group is still in
-/// use.
+/// Submits the teardown, retrying while the group is still in use unless waiting is disabled.
 async fn send_when_unused(
     args: &TeardownArgs,
     context: &Context,
@@ -170,9 +168,9 @@ async fn send_when_unused(
     }
 }
 
-/// Returns the longest time that a third-party caller of the service can need to confirm a route.
+/// Returns the longest that any of the service's third-party callers may take to ack a route.
 async fn slowest_confirmation(context: &Context, service: &str) -> Duration {
-    // The result only extends a wait, so an error counts as no extra time.
+    // The result only extends a timeout, so it's safe to default to zero on error.
     let status = context.admin.describe(service).await.unwrap_or_default();
     let seconds = status
         .third_party_callers
@@ -183,9 +181,10 @@ async fn slowest_confirmation(context: &Context, service: &str) -> Duration {
     Duration::from_secs(seconds.unwrap_or_default().into())
 }
 
-/// Waits until the registry has deleted the group, or only Pods and Eureka instances without calls
-/// are left. Waits at most for the time limit of the command. `waited` is the time until the
-/// registry accepted the teardown.
+/// Waits until `groups` are deleted, only idle Pods and Eureka instances remain, or the command
+/// times out.
+///
+/// `waited` is how long it took for the registry to accept the teardown.
 async fn wait_for_retirement(
     args: &TeardownArgs,
     groups: &[String],
@@ -201,8 +200,8 @@ async fn wait_for_retirement(
 
     loop {
         match context.admin.describe(&args.service).await {
-            // A replica without a leader may not know the group yet. Its answer is ignored, because
-            // the group would seem to be gone.
+            // Ignore leaderless replicas. One that hasn't heard of the group yet would make it
+            // appear deleted.
             Ok(status) if status.possibly_stale => {}
             Ok(status) => {
                 // A supervisor can revive a group right after it's removed.
@@ -230,7 +229,7 @@ async fn wait_for_retirement(
                     .all(|detail| detail.origin.is_some() || is_eureka_instance(detail));
                 complete = is_gone || (is_retiring && cannot_be_stopped && is_unused);
             }
-            // The service was deleted with its only group.
+            // Tearing down the last group deletes the service.
             Err(Error::NotFound(_)) => {
                 complete = true;
                 remaining.clear();
@@ -243,10 +242,10 @@ async fn wait_for_retirement(
         }
 
         context.output.progress(&format!(
-            "{} of {} still there, {} in flight, after {}",
+            "{} of {} still registered, {} in flight, after {}",
             pluralize(remaining.len(), "instance"),
             groups.join(" + "),
-            pluralize(format_count(in_flight), "call"),
+            pluralize(format_count(in_flight), "request"),
             format_duration(sent_at.elapsed())
         ));
         sleep(POLL_INTERVAL.min(time_left())).await;
@@ -274,24 +273,26 @@ impl Retirement {
             context.output.note(&remaining_table(&self.remaining));
         }
         let remaining = pluralize(self.remaining.len(), "instance");
-        let message = format!("{remaining} of {groups} still there after {elapsed}");
+        let message = format!("{remaining} of {groups} still registered after {elapsed}");
         Err(CliError::new(ErrorReason::WaitTimeout, message)
-            .hint("they continue to drain. Wait longer with --timeout")
+            .hint("the teardown continues in the background. Increase --timeout to wait longer")
             .report("retirement", self))
     }
 
-    /// Says that the group is gone, or how to stop the instances that Trimtab cannot stop.
+    /// Formats the success message, with instructions for any instances that Trimtab can't stop.
     fn success_text(&self, group: &str, elapsed: &str) -> String {
         if self.remaining.is_empty() {
             format!("{group} is gone after {elapsed}")
         } else if self.remaining.iter().any(is_eureka_instance) {
             format!(
-                "{group} gets no new calls after {elapsed}. Its instances still run. Stop them yourself:\n{}",
+                "{group} stopped receiving new requests after {elapsed}. Its instances are still \
+                 running and must be stopped manually:\n{}",
                 remaining_table(&self.remaining)
             )
         } else {
             format!(
-                "{group} gets no new calls, and has {} in flight after {elapsed}. Its Pods still run. To delete them:{}",
+                "{group} receives no new requests and has {} in flight after {elapsed}. Its Pods \
+                 are still running. To delete them:{}",
                 format_count(self.in_flight),
                 delete_commands(&self.remaining)
             )
@@ -303,15 +304,15 @@ fn is_eureka_instance(detail: &InstanceDetail) -> bool {
     detail.instance().metadata.contains_key(eureka::ID_KEY)
 }
 
-/// One line for each workload of these instances.
+/// Formats a `kubectl delete` command for each workload that owns a remaining instance.
 fn delete_commands(remaining: &[InstanceDetail]) -> String {
     let mut lines = BTreeSet::new();
     for origin in remaining.iter().filter_map(|detail| detail.origin.as_ref()) {
-        // An Argo Rollout must not be deleted, because it also runs the release that gets the
-        // calls.
+        // An Argo Rollout must not be deleted, because it also runs the release that is serving
+        // traffic.
         let line = if origin.workload.starts_with("rollout/") {
             format!(
-                "\n  # no command: Argo removes these Pods. Keep {}",
+                "\n  # Argo removes these Pods automatically; don't delete {}",
                 origin.workload
             )
         } else {
@@ -353,7 +354,7 @@ fn summary(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
 }
 
 fn remaining_table(remaining: &[InstanceDetail]) -> String {
-    let mut table = Table::new(&["STILL THERE", "ADDRESS", "STATUS"]);
+    let mut table = Table::new(&["REMAINING", "ADDRESS", "STATUS"]);
     for detail in remaining {
         table.row([
             detail.instance().id.clone().into(),

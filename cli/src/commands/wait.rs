@@ -13,12 +13,11 @@ use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_duration;
 
-/// The interval between checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) const EXAMPLES: &str = "\
-For deploy scripts, after the instances of a release were started. Ends with exit code 3 if they
-are not ready within --timeout. The service and the group need not exist yet.
+Use this in deploy scripts after starting a release's instances. Exits with code 3 if they aren't
+ready within --timeout. The service and group don't have to exist yet.
 
 Examples:
   trimtab wait catalog v42 --ready 10
@@ -26,13 +25,13 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct WaitArgs {
-    /// The service
+    /// Service name
     service: String,
 
-    /// The group
+    /// Group (release) name
     group: String,
 
-    /// How many of its instances must be ready
+    /// Number of ready instances to wait for
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..))]
     ready: u32,
 }
@@ -65,8 +64,8 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
                 possibly_stale = false;
             }
             Err(error) if !error.is_transient() => return Err(error.into()),
-            // No replica has ever answered. This last attempt may only have run out of time, so an
-            // earlier error says more about the cause.
+            // No replica ever responded. Prefer the earlier error, since the final attempt may
+            // simply have hit the deadline.
             Err(error) if is_done && ready.is_none() => {
                 return Err(last_error.unwrap_or(error).into());
             }
@@ -91,8 +90,8 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
             output.clear_progress();
             context.warn_if_stale(possibly_stale);
             let after = format_duration(started.elapsed());
-            let message = format!("{summary} after {after}, {} must be", args.ready);
-            let hint = format!("`trimtab resolve {}` lists its instances", args.service);
+            let message = format!("{summary} after {after}, expected at least {}", args.ready);
+            let hint = format!("to list the instances, run `trimtab resolve {}`", args.service);
             return Err(CliError::new(ErrorReason::NotReady, message).hint(hint));
         }
 

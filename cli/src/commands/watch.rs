@@ -1,4 +1,4 @@
-//! `trimtab watch`: prints each change that callers see.
+//! `trimtab watch`: streams changes to a service as callers see them.
 
 use clap::Args;
 use trimtab_admin::watch::WatchEvent;
@@ -12,9 +12,9 @@ use crate::output::route;
 use crate::output::route::route_line;
 
 pub(crate) const EXAMPLES: &str = "\
-Prints one line for the present state and one for each change, until Ctrl-C. If its replica fails
-or has no leader, the command uses another one. A line says when no replica has a leader. With
---timeout, it ends when no replica answers for this time.
+Prints the current state, then one line per change until Ctrl-C. The command fails over if its
+replica goes down or loses its leader, and reports when no replica has a leader. With --timeout, it
+exits if no replica responds for that long.
 
 Examples:
   trimtab watch catalog
@@ -22,7 +22,7 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
-    /// The service
+    /// Service name
     service: String,
 }
 
@@ -36,7 +36,7 @@ pub(crate) async fn run(args: &WatchArgs, context: &Context) -> Result<(), CliEr
                 context.output.line(&event, line)?;
                 has_warned = false;
             }
-            // Without --timeout, the watch outlasts any outage, and warns once for each.
+            // Without `--timeout`, keep retrying indefinitely and warn once per outage.
             Err(error) if error.is_transient() && context.timeout().is_none() => {
                 if !has_warned {
                     context.output.warn(&error.to_string());
@@ -59,7 +59,7 @@ fn line(event: &WatchEvent) -> String {
         } => format!("{STALE}\n"),
         WatchEvent::Staleness {
             possibly_stale: false,
-        } => "a replica with a leader answers again\n".to_owned(),
+        } => "the replica has a leader again\n".to_owned(),
     }
 }
 

@@ -1,5 +1,4 @@
-//! `trimtab xds`: prints the configuration with which gRPC's own clients and Envoy follow the
-//! registry.
+//! `trimtab xds`: generates bootstrap configuration for gRPC xDS clients and Envoy.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -20,17 +19,17 @@ mod servers;
 mod tls;
 
 pub(crate) const EXAMPLES: &str = "\
-gRPC clients in Python, Go, Java, Node, C++, Ruby and PHP follow the same weights as the Trimtab
-client. They need this file, and the target xds:///SERVICE. Envoy follows the same weights too. The
-replicas must run with `trimtab serve --xds IP:PORT`.
+Envoy and the gRPC clients for Python, Go, Java, Node, C++, Ruby and PHP can route by the same
+weights as the Trimtab client. Start the replicas with `trimtab serve --xds IP:PORT`, and give each
+client a bootstrap file. gRPC clients then dial xds:///SERVICE.
 
-The file has the addresses of all replicas. Clients in Go and Java accept only one address: give
-them one name for all replicas with --servers. With --tls, all gRPC clients need one name, which
-the certificate of each replica must have. Those of `trimtab cert` have the name trimtab.
+By default, the file lists every replica's address. The Go and Java clients only accept one, so use
+--servers with a DNS name that resolves to all replicas. With --tls, every gRPC client needs such a
+name, and it must appear in each replica's certificate. `trimtab cert` includes the name trimtab.
 
 Examples:
   trimtab xds bootstrap > bootstrap.json
-  GRPC_XDS_BOOTSTRAP=bootstrap.json python3 caller.py     its target: xds:///catalog
+  GRPC_XDS_BOOTSTRAP=bootstrap.json python3 caller.py     dials xds:///catalog
   trimtab xds bootstrap --servers registry.example:7080    for Go and Java
   trimtab xds bootstrap --tls /etc/catalog/tls --servers trimtab:7080
   trimtab xds bootstrap --for envoy --listen 127.0.0.1:8080 catalog > envoy.json
@@ -45,30 +44,30 @@ pub(crate) struct XdsArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Print the configuration file for a client
+    /// Print a client's bootstrap configuration
     Bootstrap(BootstrapArgs),
 }
 
 #[derive(Debug, Args)]
 struct BootstrapArgs {
-    /// The services that Envoy calls [default: all]. gRPC clients need no list
+    /// Services that Envoy routes to. Not needed for gRPC clients [default: all]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
-    /// The program that reads the file
+    /// Type of client to configure
     #[arg(long = "for", value_enum, default_value_t = ClientKind::Grpc)]
     reader: ClientKind,
-    /// The xDS addresses of the replicas, or one name for all of them [default: the replicas are
-    /// asked]
+    /// The replicas' xDS addresses, or one DNS name that resolves to all of them [default:
+    /// discovered from the registry]
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     servers: Vec<String>,
-    /// The name of this client in `trimtab status` [default: this machine's name]
+    /// Client name shown in `trimtab status` [default: the hostname]
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Its own service and release, by which alarms find the cause of a failure [default: the
-    /// service of its certificate]
+    /// Service and release that the client belongs to, used to trace failures to their cause
+    /// [default: the service in its certificate]
     #[arg(long, value_name = "SERVICE[/GROUP]", value_parser = part_of)]
     part_of: Option<String>,
-    /// The zone it runs in
+    /// Zone that the client runs in
     #[arg(long, value_name = "ZONE", default_value = "")]
     zone: String,
     /// Write the configuration to this file [default: stdout]
@@ -80,18 +79,18 @@ struct BootstrapArgs {
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 enum ClientKind {
-    // Not doc comments, because they would double the length of the help.
+    // The variants avoid doc comments, which would switch clap to its much longer help layout.
     Grpc,
     Envoy,
 }
 
-/// The identity of the client.
+/// The client's xDS node identity.
 struct Node<'a> {
     id: String,
     zone: &'a str,
 }
 
-/// Validates `--part-of`, because the registry would ignore a value that is not valid.
+/// Validates `--part-of` locally, because the registry silently ignores invalid values.
 fn part_of(text: &str) -> Result<String, &'static str> {
     let is_name = |name: &str| {
         let punctuation = ['.', '_', '-'];
@@ -105,11 +104,12 @@ fn part_of(text: &str) -> Result<String, &'static str> {
     let service = text.split('/').next().unwrap_or_default();
     if !text.splitn(2, '/').all(is_name) {
         Err(
-            "each name must be 1 to 63 of [A-Za-z0-9._-], starting and ending with a letter or digit",
+            "each name must be 1 to 63 characters from [A-Za-z0-9._-], starting and ending with \
+             a letter or digit",
         )
     } else if service.contains(|character: char| character == '.' || character.is_ascii_uppercase())
     {
-        Err("the service must be in lower case, without a dot")
+        Err("the service name must be lowercase and contain no dots")
     } else {
         Ok(text.to_owned())
     }
@@ -122,7 +122,7 @@ pub(crate) async fn run(
 ) -> Result<(), CliError> {
     let Command::Bootstrap(args) = &args.command;
     if args.reader == ClientKind::Grpc && args.envoy != EnvoyArgs::default() {
-        let message = "--listen and the other options for Envoy do not apply to gRPC clients";
+        let message = "Envoy options such as --listen do not apply to gRPC clients";
         return Err(CliError::new(ErrorReason::InvalidArgument, message).hint("add --for envoy"));
     }
 
@@ -162,15 +162,17 @@ pub(crate) async fn run(
 
     if args.reader == ClientKind::Grpc {
         for service in &args.services {
-            context.output.note(&format!("call it as xds:///{service}"));
+            context.output.note(&format!("use the gRPC target xds:///{service}"));
         }
     }
 
     write_bootstrap(&bootstrap, args.out.as_deref(), context)
 }
 
-/// Checks that gRPC clients can use `servers`. With TLS, no client accepts several addresses, so
-/// they are refused. Without TLS, only some clients fail, so there is a warning.
+/// Checks that gRPC clients can use `servers`.
+///
+/// Multiple addresses are an error with TLS, where no client supports them, and a warning
+/// otherwise.
 fn check_grpc_servers(
     servers: &Servers,
     uses_tls: bool,
@@ -181,21 +183,21 @@ fn check_grpc_servers(
     }
 
     if uses_tls {
-        let message = "with TLS, gRPC clients accept only one name for all replicas";
-        let hint = "name it, for example --servers trimtab:7080. In DNS it needs the addresses of all replicas, and \
-                    in their certificates it must be a host";
+        let message = "with TLS, gRPC clients need a single DNS name for all replicas";
+        let hint = "specify a name that resolves to every replica and appears in their certificates, \
+             such as --servers trimtab:7080";
         return Err(CliError::new(ErrorReason::Rejected, message).hint(hint));
     }
 
     context.output.warn(
-        "gRPC in Go and Java cannot use several addresses, and fails all calls with this file. \
-         For them, give one name for all replicas: --servers NAME:PORT",
+        "gRPC for Go and Java doesn't support multiple addresses and will fail every request \
+         with this file. For those clients, use one DNS name for all replicas: --servers \
+         NAME:PORT",
     );
     Ok(())
 }
 
-/// Writes the bootstrap to the file `out`, or to stdout. The clients read JSON, so the text is JSON
-/// whatever `--output` says.
+/// Writes the bootstrap to `out` or stdout. It's always JSON, regardless of `--output`.
 fn write_bootstrap(
     bootstrap: &serde_json::Value,
     out: Option<&Path>,
@@ -208,13 +210,14 @@ fn write_bootstrap(
     std::fs::write(path, text).map_err(|error| {
         CliError::new(
             ErrorReason::Failed,
-            format!("cannot write {}: {error}", path.display()),
+            format!("failed to write {}: {error}", path.display()),
         )
     })
 }
 
-/// Returns the bootstrap for a program that `trimtab run` starts. The program reaches the registry
-/// through a local relay, which adds TLS. So the bootstrap has TLS only for the calls to services.
+/// Returns the bootstrap for an application started by `trimtab run`.
+///
+/// The local relay handles TLS to the registry, so the bootstrap only configures TLS to instances.
 pub(crate) fn bootstrap_for_relay(
     global: &GlobalArgs,
     relay: SocketAddr,
@@ -233,7 +236,7 @@ pub(crate) fn bootstrap_for_relay(
     Ok(bootstrap)
 }
 
-/// An address in the format of Envoy.
+/// Returns an Envoy `Address` for `host` and `port`.
 fn socket_address(host: &str, port: u16) -> serde_json::Value {
     serde_json::json!({ "socket_address": { "address": host, "port_value": port } })
 }

@@ -1,44 +1,37 @@
-//! Formats an alarm.
+//! Formats alarms for the terminal.
 
 use trimtab_proto::v1::{Alarm, Severity};
 
 use crate::output::table::{BAD, NOTICE, PLAIN, with_command, wrapped};
 
-/// Formats an alarm as a paragraph that starts with `indent` and the label `alarm:` or `warning:`.
-/// If the alarm has details, each of them and the advice start a new line, aligned with the
-/// message.
+/// Formats an alarm as its problem, next step and details, each starting on a new line.
+///
+/// The first line begins with `indent` and an `alarm:` or `warning:` label, and the rest are
+/// aligned with the message.
 pub(crate) fn text(indent: &str, alarm: &Alarm) -> String {
     let (label, style) = match alarm.severity() {
         Severity::Warning => (format!("{indent}warning:"), NOTICE),
         _ => (format!("{indent}alarm:"), BAD),
     };
-    if alarm.details.is_empty() {
-        return match &alarm.action {
-            Some(action) => with_command(&label, style, &alarm.explanation(), &action.command),
-            None => wrapped(&label, style, &alarm.explanation()),
-        };
-    }
-
     let padding = " ".repeat(label.len());
-    let mut text = wrapped(&label, style, &alarm.message);
-    for sentence in &alarm.details {
-        text += &wrapped(&padding, PLAIN, &format!("{sentence}."));
-    }
-    match &alarm.action {
-        Some(action) => {
-            text + &with_command(
-                &padding,
-                PLAIN,
-                &format!("{}:", alarm.advice),
-                &action.command,
-            )
+
+    let next_step = match (alarm.advice.as_str(), &alarm.action) {
+        ("", None) => String::new(),
+        (advice, None) => wrapped(&padding, PLAIN, advice),
+        ("", Some(action)) => with_command(&padding, PLAIN, "", &action.command),
+        (advice, Some(action)) => {
+            with_command(&padding, PLAIN, &format!("{advice}:"), &action.command)
         }
-        None if alarm.advice.is_empty() => text,
-        None => text + &wrapped(&padding, PLAIN, &alarm.advice),
+    };
+
+    let mut text = wrapped(&label, style, &alarm.message) + &next_step;
+    for detail in &alarm.details {
+        text += &wrapped(&padding, PLAIN, &format!("{detail}."));
     }
+    text
 }
 
-/// Formats alarms as paragraphs.
+/// Formats each alarm with [`text`], without indentation.
 pub(crate) fn list(alarms: &[Alarm]) -> String {
     alarms.iter().map(|alarm| text("", alarm)).collect()
 }
@@ -50,10 +43,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alarm_fits_the_terminal_and_keeps_its_command_whole() {
+    fn unbroken_command_comes_between_problem_and_details() {
         let alarm = Alarm {
-            message: "v44 fails 29.9% of its 609 calls, v41 0.0%".into(),
-            advice: "If v44 is new".into(),
+            message: "v44 has an error rate of 29.9%".into(),
+            details: vec!["Affected services: cart".into()],
+            advice: "If the errors started when v44 was deployed, roll it back".into(),
             action: Some(Action {
                 command: "trimtab rollback catalog v44".into(),
                 ..Action::default()
@@ -62,8 +56,10 @@ mod tests {
         };
         assert_eq!(
             anstream::adapter::strip_str(&text("", &alarm)).to_string(),
-            "alarm: v44 fails 29.9% of its 609 calls, v41 0.0%. If v44 is new:\n\
-             \x20      trimtab rollback catalog v44\n"
+            "alarm: v44 has an error rate of 29.9%\n\
+             \x20      If the errors started when v44 was deployed, roll it back:\n\
+             \x20      trimtab rollback catalog v44\n\
+             \x20      Affected services: cart.\n"
         );
     }
 }

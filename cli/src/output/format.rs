@@ -1,4 +1,4 @@
-//! Formats numbers, sizes and times for people.
+//! Human-readable formatting for numbers, sizes and times.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,7 +7,7 @@ use trimtab_tls::roles::TRUST_DOMAIN;
 use crate::output::table::PLACEHOLDER;
 use trimtab_registry::text::Identity;
 
-/// The end of the year 9999, in seconds since 1970.
+/// The last second of the year 9999, as a Unix timestamp.
 const TIMESTAMP_SECONDS_MAX: u64 = 253_402_300_799;
 
 /// Formats a duration, for example "14 ms", "3.2 s" or "4 min".
@@ -22,7 +22,7 @@ pub(crate) fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// Like [`format_duration`], without parts of a second: "18 s".
+/// Like [`format_duration`], but truncated to whole seconds, such as "18 s".
 pub(crate) fn format_seconds(duration: Duration) -> String {
     match duration.as_secs() {
         seconds @ 0..120 => format!("{seconds} s"),
@@ -30,8 +30,7 @@ pub(crate) fn format_seconds(duration: Duration) -> String {
     }
 }
 
-/// Formats a time, for example "2026-12-24T13:05:00Z". `seconds` counts from 1970. Times after the
-/// year 9999 are shown as its end.
+/// Formats a Unix timestamp, such as "2026-12-24T13:05:00Z", clamping it to the year 9999.
 pub(crate) fn format_time(seconds: u64) -> String {
     let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.min(TIMESTAMP_SECONDS_MAX));
     humantime::format_rfc3339_seconds(time).to_string()
@@ -46,14 +45,15 @@ pub(crate) fn format_age(at: Option<SystemTime>) -> String {
     format!("{} ago", format_seconds(age))
 }
 
-/// Formats the author of a change, for example " by operator/ann: release 42". If the client named
-/// another actor than its certificate, both are shown: " by operator/ci (says: deploy-17)". If this
-/// command uses TLS, an author without a certificate is shown as such, because it can claim any
-/// name.
+/// Formats a change's author and reason, such as " by operator/ann: release 42".
+///
+/// The actor is self-reported, so it's marked as a claim when it differs from the authenticated
+/// identity: " by operator/ci (claims to be deploy-17)". If `uses_tls` is set, unauthenticated
+/// authors are flagged too.
 pub(crate) fn author(uses_tls: bool, identity: &str, actor: &str, reason: &str) -> String {
     let by = match (short_identity(identity), actor) {
         ("", "") => String::new(),
-        ("", actor) if uses_tls => format!(" by a client without TLS (says: {actor})"),
+        ("", actor) if uses_tls => format!(" by a plaintext client (claims to be {actor})"),
         ("" | Identity::REGISTRY, actor) => format!(" by {actor}"),
         (identity, actor) => {
             let name = identity.rsplit('/').next().unwrap_or_default();
@@ -62,7 +62,7 @@ pub(crate) fn author(uses_tls: bool, identity: &str, actor: &str, reason: &str) 
             if actor.is_empty() || user == name {
                 format!(" by {identity}")
             } else {
-                format!(" by {identity} (says: {actor})")
+                format!(" by {identity} (claims to be {actor})")
             }
         }
     };
@@ -72,7 +72,7 @@ pub(crate) fn author(uses_tls: bool, identity: &str, actor: &str, reason: &str) 
     }
 }
 
-/// Returns the role of an identity that `trimtab cert` issued, and any other identity unchanged.
+/// Shortens an identity issued by `trimtab cert` to its role, leaving other identities unchanged.
 fn short_identity(identity: &str) -> &str {
     identity
         .strip_prefix("spiffe://")
@@ -81,7 +81,7 @@ fn short_identity(identity: &str) -> &str {
         .unwrap_or(identity)
 }
 
-/// Formats a whole number with commas: 1,204.
+/// Formats an integer with thousands separators, such as "1,204".
 pub(crate) fn format_count(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() * 4 / 3);
@@ -94,9 +94,9 @@ pub(crate) fn format_count(number: u64) -> String {
     out
 }
 
-/// Formats calls a second, such as "0.3/s" or "1,200/s".
+/// Formats a request rate, such as "0.3/s" or "1,200/s".
 pub(crate) fn format_rate(per_second: f64) -> String {
-    // From 9.95 on, one decimal would round to "10.0", so the whole number is shown.
+    // The cutoff is 9.95 because anything higher would round to "10.0".
     if per_second < 9.95 {
         format!("{per_second:.1}/s")
     } else {
@@ -104,7 +104,7 @@ pub(crate) fn format_rate(per_second: f64) -> String {
     }
 }
 
-/// Formats a size in the unit that leaves a few digits: "4.9 KiB".
+/// Formats a byte count in binary units, such as "4.9 KiB".
 pub(crate) fn format_size(bytes: u64) -> String {
     let mut rest = bytes as f64;
     for unit in ["B", "KiB", "MiB", "GiB"] {
@@ -130,13 +130,13 @@ mod tests {
     }
 
     #[test]
-    fn author_is_the_proven_identity_and_another_name_is_only_a_claim() {
+    fn author_distinguishes_authenticated_identity_from_claimed_actor() {
         let ann = "spiffe://trimtab/operator/ann";
         let plain = |uses_tls| author(uses_tls, "", "operator/ann", "why");
         assert_eq!(plain(false), " by operator/ann: why");
         assert_eq!(
             plain(true),
-            " by a client without TLS (says: operator/ann): why"
+            " by a plaintext client (claims to be operator/ann): why"
         );
         assert_eq!(
             author(true, Identity::REGISTRY, "rollout 7", ""),
@@ -144,11 +144,11 @@ mod tests {
         );
         assert_eq!(
             author(true, "", "rollout 7", ""),
-            " by a client without TLS (says: rollout 7)"
+            " by a plaintext client (claims to be rollout 7)"
         );
         let author = |identity, actor, reason| author(true, identity, actor, reason);
         assert_eq!(author(ann, "ann@laptop", "why"), " by operator/ann: why");
-        assert_eq!(author(ann, "bob", ""), " by operator/ann (says: bob)");
+        assert_eq!(author(ann, "bob", ""), " by operator/ann (claims to be bob)");
         let other = "spiffe://corp/operator/ann";
         assert_eq!(author(other, "", ""), format!(" by {other}"));
     }
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_have_the_unit_that_leaves_a_few_digits() {
+    fn sizes_use_binary_units() {
         let shown = [0, 1_023, 5_000, 20_000, 1 << 20, 50 << 30, 1 << 41].map(format_size);
         let expected = [
             "0 B", "1023 B", "4.9 KiB", "20 KiB", "1.0 MiB", "50 GiB", "2.0 TiB",

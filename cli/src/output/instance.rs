@@ -1,10 +1,10 @@
-//! The status of an instance in a table.
+//! Formats an instance's status for tables.
 
 use trimtab_proto::v1::InstanceStatus;
 
 use crate::output::table::{BAD, Cell, DIM, GOOD, NOTICE};
 
-/// Returns a cell with the status. The colour shows how urgent it is.
+/// Returns a cell showing `status`, colored by severity.
 pub(crate) fn status_cell(status: InstanceStatus) -> Cell {
     let style = match status {
         InstanceStatus::Ready => GOOD,

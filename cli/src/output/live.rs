@@ -1,16 +1,17 @@
-//! Text on a terminal that is replaced in place.
+//! Redraws terminal output in place.
 
 use std::io::{self, Write};
 
-/// The number of lines that were drawn last.
+/// Tracks how many lines were last drawn so that they can be erased.
 #[derive(Debug, Default)]
 pub(crate) struct LiveRegion {
     lines: usize,
 }
 
 impl LiveRegion {
-    /// Removes the text that was drawn last. `terminal` must not filter control sequences: a filter
-    /// for colours would remove the cursor movement.
+    /// Erases the previously drawn text.
+    ///
+    /// `terminal` must be a raw stream, because a color filter would strip the cursor movements.
     pub(crate) fn erase(&mut self, mut terminal: impl Write) -> io::Result<()> {
         if self.lines > 0 {
             write!(terminal, "\u{1b}[{}A\u{1b}[J", self.lines)?;
@@ -20,7 +21,7 @@ impl LiveRegion {
         Ok(())
     }
 
-    /// Draws new text. No line may be wider than the terminal, and all lines must fit its height.
+    /// Draws `text`, which must fit within the terminal's width and height.
     pub(crate) fn draw(&mut self, text: &str, mut terminal: impl Write) -> io::Result<()> {
         self.lines = text.lines().count();
         terminal.write_all(text.as_bytes())?;

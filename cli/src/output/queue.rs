@@ -1,11 +1,11 @@
-//! Queues for stdout and stderr, for commands whose work must continue while a pipe is full or a
-//! terminal is stopped.
+//! Non-blocking stdout and stderr, for commands that must keep running when a pipe is full or a
+//! terminal is paused.
 //!
-//! A thread for each stream writes the lines. Lines that do not fit in the queue, or that the
-//! stream refuses, are dropped and counted. A later line reports how many were dropped.
+//! Each stream has a bounded queue and a writer thread. Lines are dropped if the queue is full or
+//! the write fails, and a warning reports the count once the stream recovers.
 //!
-//! `tracing-appender` does not fit: it limits lines and not bytes, and prints to stdout when its
-//! flush times out.
+//! `tracing-appender` isn't suitable because it bounds its queue by lines rather than bytes, and
+//! prints to stdout when a flush times out.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,10 +16,10 @@ use std::{mem, thread};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde_json::json;
 
-/// The maximum size of the lines that wait for the thread.
+/// Queue size at which new lines are dropped.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
 
-/// How long the process waits for its last lines when it ends.
+/// How long to wait for queued output on exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) static STDOUT: OnceLock<Arc<Queue>> = OnceLock::new();
@@ -27,18 +27,19 @@ pub(super) static STDERR: OnceLock<Arc<Queue>> = OnceLock::new();
 
 static DROPPED: LazyLock<Arc<AtomicU64>> = LazyLock::new(Arc::default);
 
-/// From now on, no line of this process waits for stdout or stderr. Call it once. `is_json` selects
-/// the format of the line that reports dropped lines.
+/// Makes all subsequent output non-blocking. Must be called at most once.
+///
+/// `is_json` selects the format of the warning about dropped lines.
 ///
 /// # Errors
-/// The system allows no more threads.
+/// Fails if a writer thread can't be spawned.
 pub(crate) fn start(is_json: bool) -> io::Result<()> {
     let _ = STDOUT.set(Queue::start(anstream::stdout(), is_json)?);
     let _ = STDERR.set(Queue::start(anstream::stderr(), is_json)?);
     Ok(())
 }
 
-/// Waits until the queued lines are written, for a limited time. Call it before the process ends.
+/// Waits up to [`FLUSH_TIMEOUT`] for queued lines to be written. Call this before exiting.
 pub(crate) fn flush() {
     let deadline = Instant::now() + FLUSH_TIMEOUT;
     for queue in [STDERR.get(), STDOUT.get()].into_iter().flatten() {
@@ -46,12 +47,12 @@ pub(crate) fn flush() {
     }
 }
 
-/// The counter of all lines that this process has dropped.
+/// Returns the process-wide counter of dropped lines.
 pub(crate) fn dropped_lines() -> Arc<AtomicU64> {
     Arc::clone(&DROPPED)
 }
 
-/// The lines that wait for one stream.
+/// Pending output for one stream.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     state: Mutex<State>,
@@ -61,7 +62,7 @@ pub(super) struct Queue {
 #[derive(Debug, Default)]
 struct State {
     batch: Batch,
-    /// Whether the thread has a batch that it has not written completely.
+    /// Whether the writer thread is partway through a batch.
     is_writing: bool,
 }
 
@@ -69,7 +70,7 @@ struct State {
 struct Batch {
     lines: Vec<Vec<u8>>,
     bytes: usize,
-    /// The number of lines that came when the batch was full.
+    /// Number of lines dropped because the batch was full.
     dropped: u64,
 }
 
@@ -103,10 +104,10 @@ impl Queue {
             .wait_while_for(&mut self.lock(), is_busy, timeout);
     }
 
-    /// Runs until the process ends.
+    /// Writes queued lines to `stream`. Never returns.
     fn write_to(&self, mut stream: impl Write, is_json: bool) {
-        // Each line is written with one call, so that other writers of the same pipe cannot split
-        // the line.
+        // Write each line in a single call, so it doesn't interleave with other writers on the same
+        // pipe.
         let mut write = |line: &[u8]| stream.write_all(line).and_then(|()| stream.flush());
         let mut unreported = 0;
         loop {
@@ -141,7 +142,7 @@ impl Queue {
 }
 
 fn dropped_line(count: u64, is_json: bool) -> String {
-    let warning = format!("this output was blocked or failed; lines dropped: {count}");
+    let warning = format!("output was blocked or unwritable; lines dropped: {count}");
     if is_json {
         format!("{}\n", json!({ "warning": warning, "dropped": count }))
     } else {

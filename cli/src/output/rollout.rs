@@ -1,4 +1,4 @@
-//! Formats the state of a rollout in one sentence.
+//! One-line summaries of a rollout's state.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState};
 use crate::output::format::format_seconds;
 use crate::output::table::{BAD, GOOD, NOTICE, PLAIN};
 
-/// Whether the rollout is in a final state.
+/// Returns whether the rollout is in a terminal state.
 pub(crate) fn has_ended(rollout: &Rollout) -> bool {
     matches!(
         rollout.state(),
@@ -25,18 +25,18 @@ pub(crate) fn is_bake(rollout: &Rollout) -> bool {
     rollout.plan().is_bake
 }
 
-/// Whether a bake is at the step where it can pass.
+/// Returns whether this is a bake at its starting share, the only step at which it can pass.
 pub(crate) fn is_at_starting_share(rollout: &Rollout) -> bool {
     let next_step = rollout.step.map(|step| step as usize + 1);
     is_bake(rollout) && next_step == Some(rollout.plan().steps_basis_points.len())
 }
 
-/// "rollout" or "bake".
+/// Returns "rollout" or "bake".
 pub(crate) fn noun(rollout: &Rollout) -> &'static str {
     if is_bake(rollout) { "bake" } else { "rollout" }
 }
 
-/// The colour of the state.
+/// Returns the color for the rollout's state.
 pub(crate) fn style(rollout: &Rollout) -> Style {
     match rollout.state() {
         RolloutState::Completed | RolloutState::Passed => GOOD,
@@ -50,8 +50,7 @@ pub(crate) fn style(rollout: &Rollout) -> Style {
     }
 }
 
-/// The share of the current step, or of the last step that an ended rollout reached. `None` before
-/// the first step.
+/// Returns the traffic share of the latest step reached, or `None` before the first step.
 pub(crate) fn share(rollout: &Rollout) -> Option<Percent> {
     let steps = &rollout.plan().steps_basis_points;
     let share = steps.get(rollout.step? as usize);
@@ -60,7 +59,7 @@ pub(crate) fn share(rollout: &Rollout) -> Option<Percent> {
     ))
 }
 
-/// Describes the state without the canaries: "at 25%, next 50% in 18 s", or "HELD at 50%".
+/// Formats the rollout's state, such as "at 25%, next 50% in 18 s" or "HELD at 50%".
 pub(crate) fn state(rollout: &Rollout) -> String {
     let at = match share(rollout) {
         Some(share) => format!("at {share}"),
@@ -69,15 +68,15 @@ pub(crate) fn state(rollout: &Rollout) -> String {
     let elapsed = format_seconds(time_to_last_change(rollout).unwrap_or_default());
 
     match rollout.state() {
-        RolloutState::Starting => "waits for its first step".to_owned(),
+        RolloutState::Starting => "waiting to start".to_owned(),
         RolloutState::Progressing
             if is_at_starting_share(rollout) && !rollout.message.is_empty() =>
         {
-            format!("bakes {at}, and has NOT PASSED yet")
+            format!("baking {at}, NOT PASSED yet")
         }
         RolloutState::Progressing if is_at_starting_share(rollout) => match time_left(rollout) {
-            Duration::ZERO => format!("bakes {at}"),
-            left => format!("bakes {at} for {} more", format_seconds(left)),
+            Duration::ZERO => format!("baking {at}"),
+            left => format!("baking {at}, {} left", format_seconds(left)),
         },
         RolloutState::Progressing => {
             match share(rollout).zip(rollout.stepped_back_from_basis_points) {
@@ -85,13 +84,13 @@ pub(crate) fn state(rollout: &Rollout) -> String {
                     "STEPPED BACK to {share} from {}",
                     Percent::from_basis_points(from)
                 ),
-                None if !rollout.message.is_empty() => format!("waits {at}"),
+                None if !rollout.message.is_empty() => format!("waiting {at}"),
                 None => format!("{at}, {}", next_step(rollout)),
             }
         }
         RolloutState::Paused => format!("PAUSED {at}"),
         RolloutState::Held => format!("HELD {at}"),
-        RolloutState::Completed => format!("SHIPPED after {elapsed}"),
+        RolloutState::Completed => format!("COMPLETED after {elapsed}"),
         RolloutState::RolledBack => format!("ROLLED BACK after {elapsed} {at}"),
         RolloutState::TakenOver => format!("TAKEN OVER after {elapsed} {at}"),
         RolloutState::Passed if rollout.cause() == RolloutCause::Operator => {
@@ -99,11 +98,11 @@ pub(crate) fn state(rollout: &Rollout) -> String {
         }
         RolloutState::Passed => format!("PASSED after {elapsed} {at}"),
         RolloutState::NotAnalyzed => "was NOT ANALYZED".to_owned(),
-        RolloutState::Unspecified => format!("{at}, in a state that this release does not know"),
+        RolloutState::Unspecified => format!("{at}, in a state unknown to this version of trimtab"),
     }
 }
 
-/// The time from the start of the rollout to its last change.
+/// Returns the time between the rollout's start and its latest change.
 fn time_to_last_change(rollout: &Rollout) -> Option<Duration> {
     rollout
         .changed_at()?
@@ -121,14 +120,14 @@ fn next_step(rollout: &Rollout) -> String {
     }
 }
 
-/// The time that the current step still needs.
+/// Returns the time remaining in the current step.
 fn time_left(rollout: &Rollout) -> Duration {
     let needed = rollout.step_time().unwrap_or_default();
     needed.saturating_sub(rollout.step_elapsed().unwrap_or_default())
 }
 
-/// Describes the canaries and the state: "v42 HELD at 50%". With several services, each canary has
-/// its service.
+/// Formats the canaries and state, such as "v42 HELD at 50%". Service names are included only for
+/// multi-service rollouts.
 pub(crate) fn summary(rollout: &Rollout) -> String {
     let canaries = match rollout.targets.as_slice() {
         [only] => only.canary.clone(),
@@ -137,7 +136,7 @@ pub(crate) fn summary(rollout: &Rollout) -> String {
     format!("{canaries} {}", state(rollout))
 }
 
-/// Like [`summary`], with the cause or the verdict.
+/// Like [`summary`], followed by the cause or verdict if there is one.
 pub(crate) fn description(rollout: &Rollout) -> String {
     match rollout.message.as_str() {
         "" => summary(rollout),
@@ -145,7 +144,7 @@ pub(crate) fn description(rollout: &Rollout) -> String {
     }
 }
 
-/// Lists the canaries as `trimtab rollout start` takes them: "cart=v17 catalog=v42".
+/// Formats the canaries as `trimtab rollout start` arguments, such as "cart=v17 catalog=v42".
 pub(crate) fn canaries(rollout: &Rollout) -> String {
     let pairs: Vec<String> = rollout
         .targets
@@ -155,13 +154,14 @@ pub(crate) fn canaries(rollout: &Rollout) -> String {
     pairs.join(" ")
 }
 
-/// The first service. Commands accept it for the whole rollout.
+/// Returns the rollout's first service, which is enough to identify the rollout in a command.
 pub(crate) fn service(rollout: &Rollout) -> &str {
     let first = rollout.targets.first();
     first.map_or("", |target| &target.service)
 }
 
-/// The arguments with which a command names this rollout and no later one: `SERVICE GROUP`.
+/// Returns `SERVICE GROUP` arguments, so that a suggested command can't affect a later release's
+/// rollout.
 pub(crate) fn release(rollout: &Rollout) -> String {
     let first = rollout.targets.first();
     first.map_or_else(String::new, |target| {
@@ -169,7 +169,7 @@ pub(crate) fn release(rollout: &Rollout) -> String {
     })
 }
 
-/// The index of the step whose check the rollout waits for.
+/// Returns the current step's index if the rollout is paused for a `--check`.
 pub(crate) fn awaited_step(rollout: &Rollout) -> Option<u32> {
     let is_waiting =
         rollout.state() == RolloutState::Paused && rollout.cause() == RolloutCause::Check;

@@ -1,4 +1,4 @@
-//! Formats a route: its weights, and its policy with the names of the `trimtab policy` flags.
+//! Formats a route's weights and policy. Settings are named after the `trimtab policy` flags.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -18,12 +18,12 @@ pub(crate) struct Difference {
     pub(crate) after: String,
 }
 
-/// The policy that callers apply for a route.
+/// Returns the route's effective policy, with defaults filled in.
 pub(crate) fn policy(route: &Route) -> Policy {
     Policy::from(&route.policy.unwrap_or_default())
 }
 
-/// Returns every setting with its value, in the order and with the names of the flags.
+/// Returns each setting's flag name and value, in flag order.
 pub(crate) fn settings(policy: &Policy) -> [(&'static str, String); 8] {
     let outliers = &policy.outliers;
     let eject_after = if outliers.enabled {
@@ -67,8 +67,9 @@ pub(crate) fn non_default_policy(route: &Route) -> Option<String> {
     (!changed.is_empty()).then(|| changed.join(", "))
 }
 
-/// Formats the route before and after a change, each as one line. A line has the weights, unless
-/// only other parts changed, and the rules and settings that differ.
+/// Returns one-line summaries of the route before and after a change.
+///
+/// Only the parts that differ are included. If nothing differs, both lines show the weights.
 pub(crate) fn before_and_after(change: &RouteChange) -> (String, String) {
     let after = change.after();
     let Some(before) = &change.before else {
@@ -132,25 +133,26 @@ fn duration_or_off(duration: Duration) -> String {
     }
 }
 
-/// Formats a duration exactly. The flags accept the result.
+/// Formats a duration without rounding, in a form that flags accept.
 fn exact_duration(duration: Duration) -> String {
     humantime::format_duration(duration)
         .to_string()
         .replace(' ', "")
 }
 
-/// A sentence for each release that has lost its weight, but still has calls in flight.
+/// Returns a note for each release that has lost its weight but still has in-flight requests.
 pub(crate) fn in_flight_notes(status: &DescribeResponse) -> impl Iterator<Item = String> {
     let without_weight = status.groups.iter().filter(|group| {
         group.in_flight > 0 && matches!(group.state(), GroupState::Standby | GroupState::RolledBack)
     });
     without_weight.map(|group| {
         let requests = match group.in_flight {
-            1 => "1 call to it is".to_owned(),
-            requests => format!("{requests} calls to it are"),
+            1 => "1 in-flight request".to_owned(),
+            requests => format!("{requests} in-flight requests"),
         };
         format!(
-            "{} {} has no weight, but {requests} still open. A change of the weights ends no stream",
+            "{} {} has no weight but still has {requests}. Changing weights doesn't close open \
+             streams",
             status.service, group.name
         )
     })

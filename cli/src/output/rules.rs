@@ -1,10 +1,10 @@
-//! Formats the rules of a route, and their changes.
+//! Formats routing rules and rule changes.
 
 use trimtab_proto::v1::{Route, RouteChange, Rule};
 
 use crate::output::table::{Cell, DIM, GOOD, NOTICE, PLACEHOLDER, PLAIN, Table, wrapped};
 
-/// One line for each rule, such as "rule 1: header x-tester=alice to v42".
+/// Formats one line per rule, such as "rule 1: header x-tester=alice to v42".
 pub(crate) fn lines(route: &Route) -> String {
     let rules = (1..).zip(&route.rules);
     let line = |(number, rule): (u32, &Rule)| {
@@ -13,7 +13,7 @@ pub(crate) fn lines(route: &Route) -> String {
     rules.map(line).collect()
 }
 
-/// The rules of `route` that `other` does not have.
+/// Returns the rules that are in `route` but not in `other`.
 pub(crate) fn except<'a>(route: &'a Route, other: &'a Route) -> impl Iterator<Item = &'a Rule> {
     route
         .rules
@@ -21,7 +21,7 @@ pub(crate) fn except<'a>(route: &'a Route, other: &'a Route) -> impl Iterator<It
         .filter(|rule| !other.rules.contains(rule))
 }
 
-/// Shows the position of each rule before and after a change.
+/// Renders each rule's position before and after a change.
 pub(crate) fn change_table(change: &RouteChange, before: &Route) -> String {
     let after = change.after();
     let mut table = Table::new(&["SERVICE", "RULE", ">BEFORE", ">AFTER"]);
@@ -50,8 +50,7 @@ pub(crate) fn change_table(change: &RouteChange, before: &Route) -> String {
     table.render()
 }
 
-/// The rules that only the route before a change has, and those that only the route after it has.
-/// `None` if the rules are the same.
+/// Describes the removed and added rules, in that order, or returns `None` if nothing changed.
 pub(crate) fn before_and_after(before: &Route, after: &Route) -> Option<(String, String)> {
     if before.rules == after.rules {
         return None;
@@ -64,7 +63,7 @@ pub(crate) fn before_and_after(before: &Route, after: &Route) -> Option<(String,
         (!rules.is_empty()).then(|| rules.join(", "))
     };
     Some(match (only_in(before, after), only_in(after, before)) {
-        (None, None) => ("rules".to_owned(), "rules in another order".to_owned()),
+        (None, None) => ("rules".to_owned(), "reordered rules".to_owned()),
         (old, new) => {
             let none = || "no such rule".to_owned();
             (old.unwrap_or_else(none), new.unwrap_or_else(none))

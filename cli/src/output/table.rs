@@ -1,4 +1,4 @@
-//! Tables with aligned columns and coloured cells.
+//! Aligned, colored tables and word wrapping.
 
 use std::fmt::Write;
 
@@ -11,7 +11,7 @@ pub(crate) const BAD: Style = AnsiColor::Red.on_default();
 pub(crate) const DIM: Style = Style::new().dimmed();
 const HEADER: Style = Style::new().bold();
 
-/// The maximum width of a line. Terminals have at least 80 columns.
+/// Maximum line width, assuming a terminal of at least 80 columns.
 pub(crate) const WIDTH: usize = 80;
 
 /// The space between two columns.
@@ -20,21 +20,19 @@ const GAP: &str = "  ";
 /// Shown instead of a missing value.
 pub(crate) const PLACEHOLDER: &str = "-";
 
-/// A text and its style.
 #[derive(Debug, Clone)]
 pub(crate) struct Cell {
     text: String,
     style: Style,
 }
 
-/// The alignment of a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Align {
     Left,
     Right,
 }
 
-/// Rows under headings.
+/// A table whose columns are sized to fit their contents.
 #[derive(Debug)]
 pub(crate) struct Table {
     columns: Vec<(String, Align)>,
@@ -57,7 +55,7 @@ impl<T: Into<String>> From<T> for Cell {
 }
 
 impl Table {
-    /// Creates a table. A heading that starts with `>` aligns its column to the right.
+    /// Creates a table. Prefix a heading with `>` to right-align its column.
     pub(crate) fn new(headings: &[&str]) -> Self {
         let columns = headings
             .iter()
@@ -79,15 +77,14 @@ impl Table {
         self.rows.push(cells);
     }
 
-    /// Shortens the cells of a column so that the lines fit [`WIDTH`]. A cell keeps at least
-    /// `width_min` characters.
+    /// Truncates a column so that rows fit in [`WIDTH`], but not below `width_min` characters.
     pub(crate) fn fit(&mut self, column: usize, width_min: usize) {
         self.shorten(column, width_min, |text, kept| {
             text.chars().take(kept).chain(['…']).collect()
         });
     }
 
-    /// As [`Self::fit`], but cuts off the front. gRPC methods differ only at their ends.
+    /// Like [`Self::fit`], but truncates from the front, since gRPC method names share a prefix.
     pub(crate) fn fit_keeping_suffix(&mut self, column: usize, width_min: usize) {
         self.shorten(column, width_min, |text, kept| {
             let end = text.chars().skip(text.chars().count() - kept);
@@ -99,7 +96,7 @@ impl Table {
         let columns = self.columns.len();
         let cells_width: usize = (0..columns).map(|column| self.width(column)).sum();
         let line_width = cells_width + GAP.len() * columns.saturating_sub(1);
-        // The column may use whatever the other columns leave of the line.
+        // The column gets whatever width the other columns leave free.
         let width_max = (self.width(column) + WIDTH)
             .saturating_sub(line_width)
             .max(width_min);
@@ -110,8 +107,7 @@ impl Table {
         }
     }
 
-    /// Formats the whole table. Each line has a line break at its end. Empty cells at the end of a
-    /// line leave no trailing spaces.
+    /// Renders the table as newline-terminated rows with no trailing whitespace.
     pub(crate) fn render(&self) -> String {
         let widths: Vec<usize> = (0..self.columns.len())
             .map(|column| self.width(column))
@@ -170,9 +166,9 @@ impl Table {
     }
 }
 
-/// Formats a text after a label, such as `alarm:`, in lines that fit [`WIDTH`].
+/// Wraps `text` to [`WIDTH`], with a hanging indent after a label such as `alarm:`.
 pub(crate) fn wrapped(label: &str, style: Style, text: &str) -> String {
-    // An argument in single quotes is not broken, so that it can be copied.
+    // Keep single-quoted arguments on one line so that they can be copied.
     let mut words: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
         match words.last_mut() {
@@ -185,8 +181,7 @@ pub(crate) fn wrapped(label: &str, style: Style, text: &str) -> String {
     wrap(label, style, words.iter().map(String::as_str))
 }
 
-/// Like [`wrapped`], with a command at the end. The command is not broken, so that it can be
-/// copied.
+/// Like [`wrapped`], but appends `command`, keeping it on one line so that it can be copied.
 pub(crate) fn with_command(label: &str, style: Style, text: &str, command: &str) -> String {
     wrap(label, style, text.split_whitespace().chain([command]))
 }
@@ -198,7 +193,7 @@ fn wrap<'a>(label: &str, style: Style, words: impl Iterator<Item = &'a str>) -> 
 
     for word in words {
         let width = word.chars().count();
-        // The first word always stays on the line of the label, even if it is too long.
+        // The first word always stays next to the label, even if it overflows.
         if column >= indent && column + 1 + width > WIDTH {
             let _ = write!(out, "\n{:indent$}{word}", "");
             column = indent + width;
@@ -216,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_line_up_and_colour_takes_no_room() {
+    fn color_codes_do_not_affect_alignment() {
         let mut table = Table::new(&["GROUP", ">READY", "NOTE"]);
         table.row(["v41".into(), Cell::styled("100", GOOD), "".into()]);
         table.row(["v42-long".into(), "1".into(), "dark".into()]);

@@ -1,4 +1,4 @@
-//! `trimtab auth clients`: lists the clients of all replicas.
+//! `trimtab auth clients`: lists the clients connected to each replica.
 
 use clap::Args;
 use humantime::format_rfc3339_seconds;
@@ -12,7 +12,7 @@ use crate::output::table::{Cell, NOTICE, PLACEHOLDER, Table};
 
 #[derive(Debug, Args)]
 pub(super) struct ClientsArgs {
-    /// Only clients without TLS
+    /// List only clients that connect without TLS
     #[arg(long)]
     plaintext: bool,
 }
@@ -24,12 +24,12 @@ pub(super) async fn run(args: &ClientsArgs, context: &Context) -> Result<(), Cli
     Ok(())
 }
 
-/// Warnings about clients that are not in the list.
+/// Returns warnings if the list is incomplete.
 fn omission_warnings(list: &ListClientsResponse) -> Vec<String> {
     let mut warnings: Vec<String> = list
         .unreachable_replicas
         .iter()
-        .map(|id| format!("replica {id} does not answer: its clients are missing"))
+        .map(|id| format!("replica {id} is unreachable, so its clients are not listed"))
         .collect();
     if list.omitted > 0 {
         let omitted = format_count(list.omitted);
@@ -40,7 +40,7 @@ fn omission_warnings(list: &ListClientsResponse) -> Vec<String> {
 
 fn table(list: &ListClientsResponse) -> String {
     let mut table = Table::new(&[
-        "CLIENT", "ROLE", "USED BY", "VERSION", "ENDS", ">OPEN", ">REPLICA",
+        "CLIENT", "ROLE", "USED BY", "VERSION", "EXPIRES", ">OPEN", ">REPLICA",
     ]);
     for client in &list.clients {
         let name = if client.identity.is_empty() {
@@ -69,7 +69,7 @@ fn version(client: &ConnectedClient) -> &str {
     }
 }
 
-/// The date on which the certificate of the client ends.
+/// Formats the expiration date of the client's certificate.
 fn certificate_expiry(client: &ConnectedClient) -> String {
     let Some(expires_at) = from_seconds(client.certificate_expires_at) else {
         return PLACEHOLDER.to_owned();
@@ -78,7 +78,7 @@ fn certificate_expiry(client: &ConnectedClient) -> String {
     time.chars().take("2026-12-24".len()).collect()
 }
 
-/// The number of open connections, or the age of the disconnection.
+/// Formats the number of open connections, or how long ago the client disconnected.
 fn connections(client: &ConnectedClient) -> String {
     match from_seconds(client.disconnected_at) {
         Some(at) => format!("closed {}", format_age(Some(at))),
@@ -88,7 +88,7 @@ fn connections(client: &ConnectedClient) -> String {
 
 fn role(client: &ConnectedClient) -> Cell {
     match client.role.as_str() {
-        "" if client.is_plaintext => Cell::styled("all, without TLS", NOTICE),
+        "" if client.is_plaintext => Cell::styled("all (plaintext)", NOTICE),
         "" => PLACEHOLDER.into(),
         role => role.into(),
     }

@@ -1,4 +1,5 @@
-//! `trimtab cert kubernetes`: prints the Secrets that the Helm chart needs without cert-manager.
+//! `trimtab cert kubernetes`: prints the Helm chart's TLS Secrets, for clusters without
+//! cert-manager.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,41 +17,41 @@ use crate::output::Output;
 
 #[derive(Debug, Args)]
 pub(super) struct KubernetesArgs {
-    /// The namespace of the Helm release
+    /// Helm release namespace
     #[arg(long, value_parser = parse_label)]
     namespace: String,
 
-    /// The name of the Helm release. The Secrets are NAME-replica and NAME-sync
+    /// Helm release name. The Secrets are named NAME-replica and NAME-sync
     #[arg(long, default_value = "trimtab", value_parser = parse_label)]
     name: String,
 
-    /// The name of this Kubernetes cluster in the registry, as in the values of the chart
+    /// This Kubernetes cluster's name in the registry. Must match the chart's values
     #[arg(long, default_value = "kubernetes", value_parser = parse_label, value_name = "NAME")]
     source: String,
 
-    /// The namespaces with a gateway. Each gets the Secret NAME-gateway
+    /// Namespaces that run a gateway. Each gets a Secret named NAME-gateway
     #[arg(long, value_parser = parse_label, value_delimiter = ',', value_name = "NAMESPACE,...")]
     gateways: Vec<String>,
 
-    /// The DNS domain of the Kubernetes cluster
+    /// The Kubernetes cluster's DNS domain
     #[arg(long, default_value = "cluster.local", value_parser = parse_host, value_name = "DOMAIN")]
     cluster_domain: String,
 
-    /// Another DNS name or IP address of the replicas, such as that of a load balancer. Can be
-    /// given several times
+    /// Additional DNS name or IP address for the replicas, such as a load balancer's. Can be
+    /// repeated
     #[arg(long, value_name = "HOST", value_parser = parse_host)]
     host: Vec<String>,
 
-    /// Where to keep the CA and your certificate. A CA that is there is used again
+    /// Output directory for the CA and your operator certificate. An existing CA is reused
     #[arg(long, default_value = "certs", value_name = "DIR")]
     out: PathBuf,
 
-    /// How long the certificates are valid
+    /// Certificate validity period
     #[arg(long, default_value = "365d", value_parser = positive_duration, value_name = "DURATION")]
     lifetime: Duration,
 }
 
-/// Accepts a DNS label of RFC 1123, as Kubernetes does for names.
+/// Parses an RFC 1123 DNS label, the format that Kubernetes requires for names.
 fn parse_label(text: &str) -> Result<String, &'static str> {
     let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
     let is_label = (1..=63).contains(&text.len())
@@ -58,7 +59,7 @@ fn parse_label(text: &str) -> Result<String, &'static str> {
         && text.trim_matches('-') == text;
     is_label
         .then(|| text.to_owned())
-        .ok_or("must be 1 to 63 of [a-z0-9-], starting and ending with a letter or digit")
+        .ok_or("must be 1 to 63 characters from [a-z0-9-], starting and ending with a letter or digit")
 }
 
 pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError> {
@@ -67,11 +68,11 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
     let is_new_ca = !ca.exists();
     if is_new_ca && operator_directory.exists() {
         let message = format!(
-            "{} exists, but its CA is not in {}",
+            "{} exists, but its CA is missing from {}",
             operator_directory.display(),
             ca.display()
         );
-        let hint = "put the CA back. For a new registry, name another directory with --out";
+        let hint = "restore the CA, or choose a different directory with --out to set up a new registry";
         return Err(CliError::new(ErrorReason::Rejected, message).hint(hint));
     }
     let authority = if is_new_ca {
@@ -81,7 +82,7 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
     };
 
     let issue = |role, hosts: &[String]| issue(&authority, &role, hosts, args.lifetime);
-    // The Pods of a StatefulSet mount the same Secret, so the replicas share an identity.
+    // All Pods in a StatefulSet mount the same Secret, so the replicas share an identity.
     let replica = issue(Role::Replica(None), &replica_hosts(args))?;
     let sync = issue(Role::Source(args.source.as_str().into()), &[])?;
     let operator = issue(Role::Operator(user_name().into()), &[])?;
@@ -101,12 +102,12 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
     output.result(&list, |list| format!("{list:#}\n"))?;
 
     let origin = if is_new_ca {
-        "a new CA. Keep a copy: renewals need it. Its key is in no Secret"
+        "generated a new CA. Back it up: renewals need its key, which isn't stored in any Secret"
     } else {
-        "the existing CA has signed new certificates"
+        "issued new certificates from the existing CA"
     };
     output.note(&format!(
-        "{}: {origin}\nFor yourself: export TRIMTAB_TLS={}",
+        "{}: {origin}\nTo use your operator certificate: export TRIMTAB_TLS={}",
         ca.display(),
         operator_directory.display()
     ));
@@ -119,7 +120,8 @@ fn create_authority(directory: &Path) -> Result<Authority, CliError> {
     Ok(authority)
 }
 
-/// Each form of the names of the chart's two Services, and of the Pods in the headless one.
+/// Returns the replicas' hostnames, including the short and qualified names of the chart's two
+/// Services and of the Pods behind the headless Service.
 fn replica_hosts(args: &KubernetesArgs) -> Vec<String> {
     let name = &args.name;
     let namespace = &args.namespace;

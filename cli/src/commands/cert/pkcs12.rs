@@ -1,4 +1,4 @@
-//! Writes a certificate as the two PKCS12 stores that Java reads.
+//! Exports a certificate as a PKCS #12 keystore and truststore for Java.
 
 use std::io;
 use std::path::Path;
@@ -12,7 +12,7 @@ use trimtab_tls::issue::{IssuedCertificate, replace_files};
 pub(super) const KEY_STORE: &str = "keystore.p12";
 const TRUST_STORE: &str = "truststore.p12";
 
-/// Java needs a password, and this is its usual one. Only the mode of the file protects the key.
+/// Java's conventional store password. The key is protected only by file permissions.
 const PASSWORD: &str = "changeit";
 
 pub(super) fn write(issued: &IssuedCertificate, directory: &Path) -> io::Result<()> {

@@ -1,27 +1,28 @@
-//! Says what a rollout of a service would judge, and how long it would take (pure).
+//! Predicts which signals a rollout would analyze and how long it would take. Performs no I/O.
 
 use trimtab_proto::v1::{DescribeResponse, InspectMetricsResponse};
 
 use crate::output::format::format_rate;
 
-/// The minutes of the bake of the default plan, in which the canary has half of the calls, and
-/// those of its other steps.
+/// Duration of the default plan's bake, during which the canary receives 50% of traffic.
 const BAKE_MINUTES: f64 = 10.0;
+
+/// Combined duration of the default plan's other steps.
 const OTHER_MINUTES: f64 = 5.0;
 
-/// The minimum number of calls to the canary that a bake needs.
+/// Minimum number of requests that the canary must serve during a bake.
 const BAKE_REQUESTS_MIN: f64 = 30.0;
 
-/// With fewer calls a second, the default bake ends without proof that failures are rare.
+/// Requests per second that the default bake needs to show that the error rate is low.
 const CONCLUSIVE_RATE_MIN: f64 = 7.0;
 
-/// The calls a second, as far as they are known.
+/// Returns the service's reported request rate, per second.
 pub(super) fn rate(status: &DescribeResponse) -> f64 {
     let seconds = status.window().unwrap_or_default().as_secs_f64();
     status.totals.unwrap_or_default().requests as f64 / seconds.max(1.0)
 }
 
-/// Describes the signals and the duration of a rollout. Returns `None` if it would see no calls.
+/// Describes a rollout's signals and duration, or returns `None` if it would see no traffic.
 pub(super) fn describe(
     status: &DescribeResponse,
     metrics: Option<&InspectMetricsResponse>,
@@ -30,16 +31,17 @@ pub(super) fn describe(
     if !signals.contains(&"error-rate") {
         return None;
     }
-    let analyzed = format!("It would judge {} and restarts", signals.join(", "));
+    let analyzed = format!("Canary analysis would cover {} and restarts", signals.join(", "));
 
     let rate = rate(status);
     if rate == 0.0 {
         return Some(format!(
-            "{analyzed}. The default plan takes at least 15 minutes. The rate of calls is known only when it runs"
+            "{analyzed}. The default plan takes at least 15 minutes. The request rate won't be \
+             known until the rollout starts"
         ));
     }
 
-    // The canary gets half of the calls, so the service needs twice the minimum number.
+    // The canary only receives half of the traffic, so the service needs twice the minimum.
     let seconds_for_requests = 2.0 * BAKE_REQUESTS_MIN / rate;
     let bake_minutes = BAKE_MINUTES.max(seconds_for_requests / 60.0);
     let time = format!(
@@ -49,13 +51,14 @@ pub(super) fn describe(
     );
     if rate < CONCLUSIVE_RATE_MIN {
         return Some(format!(
-            "{analyzed}. {time}, but with so few calls a small fault can ship. A longer --bake helps"
+            "{analyzed}. {time}, but could miss a small regression with so little traffic. \
+             Consider a longer --bake"
         ));
     }
     Some(format!("{analyzed}. {time}"))
 }
 
-/// Returns the signals that the reports of callers and the metrics of instances provide.
+/// Returns the signals available from load reports and instance metrics.
 fn signals<'a>(
     status: &DescribeResponse,
     metrics: Option<&'a InspectMetricsResponse>,
@@ -70,7 +73,7 @@ fn signals<'a>(
             "traffic",
             "service",
         ]);
-        // The callers that time their calls are those that also look at responses.
+        // Callers that measure latency also inspect responses.
         if totals.latency_mean.is_some() {
             signals.extend(["latency", "responses", "response-size"]);
         }

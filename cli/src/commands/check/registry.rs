@@ -1,4 +1,4 @@
-//! The checks of the registry itself (pure).
+//! Registry health checks. Performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -6,15 +6,14 @@ use trimtab_proto::v1::{Alarm, AlarmKind, Severity, StatusResponse};
 
 use super::Check;
 
-/// With fewer voters, the loss of one replica ends the quorum.
+/// Fewest voters that can lose a replica and still have a quorum.
 const VOTERS_RECOMMENDED: usize = 3;
 
 pub(super) fn checks(status: &StatusResponse, uses_tls: bool) -> Vec<Check> {
     let mut checks = vec![replicas(status), tls(status, uses_tls), webhook(status)];
     checks.extend(versions(status));
 
-    // An alarm replaces a passed check of the same subject. Otherwise the list would say both that
-    // the subject is fine and that it is not.
+    // An alarm replaces any passing check on the same subject, which would contradict it.
     for alarm in &status.alarms {
         let firing = alarm_check(subject(alarm), alarm);
         checks.retain(|check| check.name != firing.name || check.result != super::Outcome::Passed);
@@ -25,7 +24,7 @@ pub(super) fn checks(status: &StatusResponse, uses_tls: bool) -> Vec<Check> {
     checks
 }
 
-/// Warns if the replicas that answer run different versions.
+/// Warns if the reachable replicas run different versions.
 fn versions(status: &StatusResponse) -> Option<Check> {
     let versions: BTreeSet<&str> = status
         .replicas
@@ -42,11 +41,15 @@ fn versions(status: &StatusResponse) -> Option<Check> {
     Some(Check::warning("versions", message, "Finish the upgrade"))
 }
 
-/// Converts an alarm to a check, with the advice of the alarm.
+/// Converts an alarm to a warning or failed check, depending on its severity.
 pub(super) fn alarm_check(name: &'static str, alarm: &Alarm) -> Check {
-    match alarm.severity() {
+    let check = match alarm.severity() {
         Severity::Warning => Check::warning(name, alarm.problem(), alarm.next_step()),
         _ => Check::failed(name, alarm.problem(), alarm.next_step()),
+    };
+    Check {
+        details: alarm.details.join(". "),
+        ..check
     }
 }
 
@@ -72,25 +75,25 @@ fn replicas(status: &StatusResponse) -> Check {
         .iter()
         .filter(|replica| replica.reachable)
         .count();
-    let summary = format!("{reachable} of {} replicas answer", status.replicas.len());
+    let summary = format!("{reachable} of {} replicas are reachable", status.replicas.len());
 
     if !status.has_quorum || reachable < status.replicas.len() {
         Check::failed(
             "replicas",
             summary,
-            "To see which are missing: trimtab cluster status",
+            "To see which are down: trimtab cluster status",
         )
     } else if voters < VOTERS_RECOMMENDED {
-        let message = format!("{summary}, but the loss of one would stop all changes");
+        let message = format!("{summary}, but losing one would block all changes");
         Check::warning(
             "replicas",
             message,
-            "Run three in production: see `trimtab cluster add --help`",
+            "Run three replicas in production; see `trimtab cluster add --help`",
         )
     } else {
         Check::passed(
             "replicas",
-            format!("{summary}, and replica {} leads", status.leader_id),
+            format!("{summary}, and replica {} is the leader", status.leader_id),
         )
     }
 }
@@ -101,12 +104,12 @@ fn tls(status: &StatusResponse, uses_tls: bool) -> Check {
         .iter()
         .any(|replica| replica.accepts_plaintext)
     {
-        let message = "other machines can connect without TLS, and may then change everything";
+        let message = "remote clients can connect over plaintext, with full permissions";
         Check::warning("tls", message, "See `trimtab cert --help`")
     } else if uses_tls {
         Check::passed("tls", "the replicas require TLS")
     } else {
-        Check::passed("tls", "it is off, and only this machine can connect")
+        Check::passed("tls", "disabled, but only local clients can connect")
     }
 }
 
@@ -116,19 +119,19 @@ fn webhook(status: &StatusResponse) -> Check {
     match reachable().find(|replica| !replica.has_webhook) {
         None => Check::passed(
             "webhook",
-            "it is set, and no delivery has failed. To try it: trimtab cluster test-webhook",
+            "configured, with no failed deliveries. To test it: trimtab cluster test-webhook",
         ),
         Some(replica) if reachable().any(|other| other.has_webhook) => Check::failed(
             "webhook",
             format!(
-                "replica {} has none, so it sends no events while it leads",
+                "not configured on replica {}, so no events are sent while it is the leader",
                 replica.id
             ),
             advice,
         ),
         Some(_) => Check::warning(
             "webhook",
-            "none is set, so no person is told of a rollback or an outage",
+            "not configured, so nobody is notified of rollbacks or outages",
             advice,
         ),
     }

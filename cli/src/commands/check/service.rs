@@ -1,4 +1,4 @@
-//! The checks of one service: its instances, callers, reports and metrics.
+//! Checks a service's instances, callers, load reports and metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,18 +14,18 @@ use super::{Check, registry};
 use crate::error::CliError;
 use crate::output::format::format_rate;
 
-/// The maximum number of alarms that are listed. `trimtab status` shows the others.
+/// Maximum number of alarms to list. `trimtab status` shows the rest.
 const ALARMS_SHOWN_MAX: usize = 10;
 
-/// With fewer ready instances in a release, one faulty machine looks like a bad release.
+/// Ready instances needed per release to tell a faulty machine from a bad release.
 const READY_INSTANCES_RECOMMENDED: u32 = 3;
 
-/// What is known about the metrics of the instances.
+/// Outcome of trying to scrape an instance's metrics.
 #[derive(Debug)]
 pub(super) enum Metrics {
-    /// No instance names a metrics endpoint.
+    /// No instance advertises a metrics endpoint.
     None,
-    /// The role of this client may not make a replica read the metrics.
+    /// This client doesn't have permission to request a scrape.
     PermissionDenied,
     Unreadable(String),
     Found(InspectMetricsResponse),
@@ -40,7 +40,7 @@ impl Metrics {
     }
 }
 
-/// Lets a replica read the metrics of one instance.
+/// Asks a replica to scrape one instance's metrics.
 pub(super) async fn inspect(
     admin: &AdminClient,
     status: &DescribeResponse,
@@ -61,8 +61,8 @@ pub(super) async fn inspect(
     }
 }
 
-/// Lets a replica read the metrics of one ready instance of each release that can get calls. The
-/// release of `inspected` was read already.
+/// Checks the metrics of one ready instance in each active, dark or torn-down group, skipping the
+/// group that `inspected` already covers.
 pub(super) async fn other_releases(
     admin: &AdminClient,
     status: &DescribeResponse,
@@ -92,7 +92,7 @@ pub(super) async fn other_releases(
         };
         match inspect(admin, status, &request).await? {
             Metrics::Found(found) => {
-                let message = format!("those of {} can be read at {}", found.group, found.endpoint);
+                let message = format!("scraped {} successfully at {}", found.group, found.endpoint);
                 checks.push(Check::passed("metrics", message));
             }
             unavailable => checks.extend(metrics_checks(&unavailable)),
@@ -101,13 +101,13 @@ pub(super) async fn other_releases(
     Ok(checks)
 }
 
-/// Lets a replica run its PromQL queries for a service.
+/// Asks a replica to run its PromQL queries for `service`.
 pub(super) async fn queries(admin: &AdminClient, service: &str) -> Result<Vec<Check>, CliError> {
     const NAME: &str = "queries";
     let inspected = match admin.inspect_queries(service).await {
         Err(Error::PermissionDenied(_)) => {
-            let advice = "That needs the certificate of a deployer of this service";
-            return Ok(vec![Check::warning(NAME, "no query was run", advice)]);
+            let advice = "Use a deployer certificate for this service";
+            return Ok(vec![Check::warning(NAME, "skipped (permission denied)", advice)]);
         }
         inspected => inspected?,
     };
@@ -131,7 +131,7 @@ pub(super) fn checks(status: &DescribeResponse, metrics: &Metrics) -> Vec<Check>
 
     for setting in &status.unsupported {
         let message = format!(
-            "callers with {} do not obey {}",
+            "{} callers do not support {}",
             setting.kind, setting.setting
         );
         checks.push(Check::warning("callers", message, &setting.reason));
@@ -144,8 +144,7 @@ pub(super) fn checks(status: &DescribeResponse, metrics: &Metrics) -> Vec<Check>
     checks
 }
 
-/// Returns a check for each link to another region. A broken link is left out, because an alarm
-/// already reports it.
+/// Returns a check for each cross-region link, except broken links, which already raise an alarm.
 pub(super) fn links(status: &DescribeResponse) -> Vec<Check> {
     let service = &status.service;
     let policy = status.route.as_ref().and_then(|route| route.policy);
@@ -163,13 +162,13 @@ pub(super) fn links(status: &DescribeResponse) -> Vec<Check> {
             if is_forbidden {
                 Check::warning(
                     "failover",
-                    format!("the policy of {service} forbids calls to {}", link.name),
-                    format!("To allow them: trimtab policy {service} --fallback standby"),
+                    format!("the policy for {service} does not allow failover to {}", link.name),
+                    format!("To allow it: trimtab policy {service} --fallback standby"),
                 )
             } else {
                 Check::passed(
                     "failover",
-                    format!("ready instances of {}: {}", link.name, link.ready),
+                    format!("ready instances in {}: {}", link.name, link.ready),
                 )
             }
         })
@@ -194,7 +193,7 @@ pub(super) fn alarms(services: &[DescribeResponse]) -> Vec<Check> {
         })
         .collect();
     if checks.is_empty() {
-        vec![Check::passed("alarms", "there are none")]
+        vec![Check::passed("alarms", "none firing")]
     } else {
         checks
     }
@@ -215,7 +214,7 @@ fn instances(status: &DescribeResponse) -> Check {
     );
 
     if let Some(group) = weighted().find(|group| group.ready == 0) {
-        let message = format!("{service} {} has weight, but no ready instance", group.name);
+        let message = format!("{service} {} has weight but no ready instances", group.name);
         Check::failed(
             "instances",
             message,
@@ -223,22 +222,23 @@ fn instances(status: &DescribeResponse) -> Check {
         )
     } else if weighted().any(|group| group.ready < READY_INSTANCES_RECOMMENDED) {
         let advice =
-            "Run three of each release. With fewer, a faulty machine looks like a bad release";
+            "Run at least three per release, so that a faulty machine isn't mistaken for a bad \
+             release";
         Check::warning("instances", found, advice)
     } else {
         Check::passed("instances", found)
     }
 }
 
-/// Returns a warning for the first instance that says why it is not ready, such as one with a wrong
-/// port.
+/// Returns a warning for the first starting instance that reports why it isn't ready, such as a
+/// misconfigured port.
 fn not_ready(status: &DescribeResponse) -> Option<Check> {
     status.instances.iter().find_map(|detail| {
         let instance = detail.instance.as_ref()?;
         let reason = &detail.not_ready_reason;
         (instance.status() == InstanceStatus::Starting && !reason.is_empty()).then(|| {
             let message = format!(
-                "{} of {} is not ready: {reason}",
+                "instance {} in {} is not ready: {reason}",
                 instance.id, instance.group
             );
             Check::warning("instances", message, "")
@@ -248,16 +248,17 @@ fn not_ready(status: &DescribeResponse) -> Option<Check> {
 
 fn callers(status: &DescribeResponse) -> Check {
     let service = &status.service;
-    // A link watches the service like a caller, but sends no calls. So links alone are not enough.
+    // Links count as callers because they watch the service, but they send no traffic.
     let links = status
         .third_party_callers
         .iter()
         .filter(|caller| caller.profile.is_some_and(|profile| profile.is_link));
     if status.callers as usize <= links.count() {
-        let advice = "Weights move only the calls of connected callers. Connect them by the client crate, xDS, Envoy, Eureka or DNS";
+        let advice = "Weights only affect connected callers. Connect them using the client crate, xDS, \
+             Envoy, Eureka or DNS";
         return Check::failed(
             "callers",
-            format!("no caller of {service} is connected"),
+            format!("{service} has no connected callers"),
             advice,
         );
     }
@@ -268,13 +269,13 @@ fn callers(status: &DescribeResponse) -> Check {
         .find(|caller| !caller.nack_message.is_empty())
     {
         let message = format!(
-            "{} ({}) rejects the routes of {service}: {}",
+            "{} ({}) rejected the routes for {service}: {}",
             caller.name, caller.kind, caller.nack_message
         );
         return Check::failed(
             "callers",
             message,
-            "Upgrade it, or undo the setting that it names",
+            "Upgrade the caller, or revert the setting that it rejected",
         );
     }
 
@@ -288,14 +289,14 @@ fn callers(status: &DescribeResponse) -> Check {
         Check::warning(
             "callers",
             found,
-            format!("If that stays so, see which are behind: trimtab status {service}"),
+            format!("If this persists, find the lagging callers with: trimtab status {service}"),
         )
     } else {
         Check::passed("callers", found)
     }
 }
 
-/// Counts the callers of each kind: "2 with Envoy, 5 with the client crate".
+/// Formats caller counts by kind, such as "2 via Envoy, 5 via the client crate".
 fn caller_kinds(status: &DescribeResponse) -> String {
     let mut kinds = BTreeMap::<&str, u32>::new();
     for caller in &status.third_party_callers {
@@ -309,7 +310,7 @@ fn caller_kinds(status: &DescribeResponse) -> String {
     let counts: Vec<String> = kinds
         .iter()
         .filter(|(_, count)| **count > 0)
-        .map(|(kind, count)| format!("{count} with {kind}"))
+        .map(|(kind, count)| format!("{count} via {kind}"))
         .collect();
     counts.join(", ")
 }
@@ -333,27 +334,29 @@ fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
         Check::passed(
             "reports",
             format!(
-                "callers report calls at {}",
+                "callers report a request rate of {}",
                 format_rate(super::forecast::rate(status))
             ),
         )
     } else if non_reporting.is_empty() {
-        let message = format!("no call to {service} was reported in the last 10 seconds");
+        let message = format!("no requests to {service} were reported in the last 10 seconds");
         Check::warning(
             "reports",
             message,
-            "A rollout needs calls to judge a release",
+            "Canary analysis needs traffic",
         )
     } else if matches!(metrics, Metrics::None) {
         let message = format!(
-            "{non_reporting} callers report nothing, so a rollout of {service} would see no calls"
+            "{non_reporting} callers don't send load reports, so a rollout of {service} would \
+             see no traffic"
         );
         Check::failed("reports", message, "Start the instances with --metrics")
     } else {
         Check::passed(
             "reports",
             format!(
-                "{non_reporting} callers report nothing, so a rollout reads the metrics instead"
+                "{non_reporting} callers don't send load reports, so rollouts use instance \
+                 metrics instead"
             ),
         )
     }
@@ -364,24 +367,24 @@ fn metrics_checks(metrics: &Metrics) -> Vec<Check> {
         Metrics::Found(found) => return found_metrics_checks(found),
         Metrics::None => Check::warning(
             "metrics",
-            "no instance has any, so CPU time and memory are not compared",
+            "no instances expose metrics, so rollouts can't compare CPU and memory usage",
             "Start the instances with --metrics",
         ),
         Metrics::PermissionDenied => Check::warning(
             "metrics",
-            "they were not read",
-            "That needs the certificate of an operator, or of a deployer of this service",
+            "skipped (permission denied)",
+            "Use an operator certificate, or a deployer certificate for this service",
         ),
         Metrics::Unreadable(reason) => Check::failed(
             "metrics",
             reason,
-            "Correct --metrics of the instance, or let the replicas reach that port",
+            "Check the instance's --metrics flag, and that the replicas can reach its port",
         ),
     };
     vec![check]
 }
 
-/// Returns one check for all metrics that the instance has, and a warning for each missing one.
+/// Returns one passing check listing the metrics found, plus a warning for each missing metric.
 fn found_metrics_checks(found: &InspectMetricsResponse) -> Vec<Check> {
     let (present, missing): (Vec<_>, Vec<_>) = found
         .metrics
@@ -398,7 +401,7 @@ fn found_metrics_checks(found: &InspectMetricsResponse) -> Vec<Check> {
             })
             .collect();
         let message = format!(
-            "instance {} has at {}: {}",
+            "instance {} ({}) exposes {}",
             found.instance_id,
             found.endpoint,
             names.join(", ")
@@ -410,7 +413,7 @@ fn found_metrics_checks(found: &InspectMetricsResponse) -> Vec<Check> {
         checks.push(Check::warning(
             "metrics",
             format!("{} not found", metric.name),
-            format!("To get it: {}", metric.advice),
+            format!("To add it: {}", metric.advice),
         ));
     }
     checks

@@ -1,4 +1,4 @@
-//! The replicas on a terminal: roles, logs, data and alarms.
+//! Renders `trimtab cluster status`: alarms, followed by each replica's role, storage and load.
 
 use trimtab_proto::v1::{ReplicaRole, ReplicaStatus, StatusResponse};
 
@@ -6,13 +6,14 @@ use crate::output::alarm;
 use crate::output::format::{format_age, format_count, format_duration, format_size};
 use crate::output::table::{BAD, Cell, GOOD, NOTICE, PLACEHOLDER, PLAIN, Table};
 
-/// A larger lag is coloured. A smaller lag is normal, because some entries are always on their way.
+/// Lag, in log entries, above which a replica is highlighted. Some lag is normal because entries
+/// are always in flight.
 const LAG_WARNING_THRESHOLD: u64 = 100;
 
 pub(super) fn text(status: &StatusResponse) -> String {
     let leader = match status.leader_id {
         0 => "no leader".to_owned(),
-        id => format!("replica {id} leads"),
+        id => format!("replica {id} is the leader"),
     };
     let quorum = if status.has_quorum {
         "quorum"
@@ -29,7 +30,7 @@ pub(super) fn text(status: &StatusResponse) -> String {
     )
 }
 
-/// The address, role and version of each replica.
+/// Renders each replica's address, role and version.
 fn summary(replicas: &[ReplicaStatus]) -> String {
     let mut table = Table::new(&[">ID", "ADDRESS", "ROLE", ">TERM", ">LAG", ">UP", "VERSION"]);
     for replica in replicas {
@@ -38,8 +39,8 @@ fn summary(replicas: &[ReplicaStatus]) -> String {
             replica.address.clone().into(),
             role(replica),
         ];
-        // An unreachable replica has no values for the other columns. The alarms say why it did not
-        // answer.
+        // Leave the remaining columns blank for an unreachable replica. The alarms explain why it
+        // didn't respond.
         if replica.reachable {
             row.extend([
                 replica.term.to_string().into(),
@@ -77,7 +78,7 @@ fn role(replica: &ReplicaStatus) -> Cell {
     }
 }
 
-/// The log position and the disk space of each replica.
+/// Renders each reachable replica's log positions and disk usage.
 fn data(replicas: &[ReplicaStatus]) -> String {
     let mut table = Table::new(&[
         ">ID",
@@ -103,7 +104,7 @@ fn data(replicas: &[ReplicaStatus]) -> String {
     table.render()
 }
 
-/// The data and the connections of each replica.
+/// Renders each reachable replica's service, instance, lease and connection counts.
 fn load_table(replicas: &[ReplicaStatus]) -> String {
     let mut table = Table::new(&[
         ">ID",

@@ -1,4 +1,4 @@
-//! Checks the token of a browser's request, and sends the request to the main port of a replica.
+//! Authenticates browser requests by token and forwards them to a replica's main port.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,18 +22,18 @@ use trimtab_server::api::http::same_origin::{check_host, check_origin};
 use crate::actor::default_actor;
 use crate::error::{CliError, ErrorReason};
 
-/// The size limit of a body that the proxy reads. It is larger than any request that a replica
-/// accepts, and than any error that a replica returns.
+/// Maximum body size that the proxy buffers. Exceeds both the largest request that a replica
+/// accepts and the largest error that it returns.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// The time limit of a change. It is longer than a replica takes to respond, even without a quorum.
+/// Timeout for write requests. Long enough for a replica to respond even without a quorum.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(15);
 
 pub(super) struct Proxy {
     replicas: Replicas,
     token: String,
-    /// The name of the cookie with the token. It includes the port, because a browser keeps one set
-    /// of cookies for all ports of a host.
+    /// Name of the token cookie. Includes the port, because browsers share cookies across all ports
+    /// on a host.
     cookie_name: String,
 }
 
@@ -69,7 +69,8 @@ impl Proxy {
         bearer.chain(cookies).any(|token| self.is_token(token))
     }
 
-    /// Moves the token from the address to a cookie. Then the address can be shared.
+    /// Moves a valid token from the query string into a cookie, so that the resulting URL is safe
+    /// to share. Returns `None` if the query has no valid token.
     fn log_in(&self, uri: &Uri) -> Option<Response> {
         let pairs = uri.query()?.split('&');
         let (tokens, others): (Vec<&str>, Vec<&str>) =
@@ -79,8 +80,8 @@ impl Proxy {
             return None;
         }
 
-        // A browser reads `//name` as another host. So the location gets exactly one leading slash,
-        // or the redirect could lead to a foreign site.
+        // Browsers treat `//name` as another host, so collapse leading slashes to prevent an open
+        // redirect.
         let mut location = format!("/{}", uri.path().trim_start_matches(['/', '\\']));
         if !others.is_empty() {
             location = format!("{location}?{}", others.join("&"));
@@ -97,7 +98,7 @@ impl Proxy {
         let body = to_bytes(body, BODY_BYTES_MAX).await.map_err(|error| {
             CliError::new(
                 ErrorReason::InvalidArgument,
-                format!("cannot read the body: {error}"),
+                format!("failed to read the request body: {error}"),
             )
         })?;
 
@@ -109,7 +110,7 @@ impl Proxy {
         let attempt = |channel| send(channel, &head, body.clone());
         let sent = self.replicas.open("the request", retry, deadline, attempt);
         let (response, connection) = sent.await?;
-        // This replica may have old data, so the next request goes to another one.
+        // This replica may be stale, so send the next request to a different one.
         if response.headers().contains_key(STALE_HEADER) {
             self.replicas.fail_over(connection);
         }
@@ -130,16 +131,16 @@ async fn handle(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
     if !proxy.has_token(request.headers()) {
         let error = CliError::new(
             ErrorReason::Unauthenticated,
-            "the token is missing or wrong",
+            "missing or invalid token",
         );
-        return error_response(&error.hint("open the address that `trimtab console` has printed"));
+        return error_response(&error.hint("open the URL printed by `trimtab console`"));
     }
 
     let forwarded = proxy.forward(request).await;
     forwarded.unwrap_or_else(|error| error_response(&error))
 }
 
-/// Makes one attempt. UNAVAILABLE means that the replica has not processed the request.
+/// Sends a single attempt. An `UNAVAILABLE` error means that the replica didn't process it.
 async fn send(
     channel: ReplicaChannel,
     head: &Parts,
@@ -148,8 +149,7 @@ async fn send(
     let mut request = http::Request::new(tonic::body::Body::new(Full::new(body)));
     *request.method_mut() = head.method.clone();
     *request.uri_mut() = head.uri.clone();
-    // Only a JSON content type is passed on. With another one, the replica could take the request
-    // for gRPC.
+    // Only forward a JSON content type, so the replica can't mistake the request for gRPC.
     let content_type = head.headers.get(CONTENT_TYPE);
     if let Some(json) = content_type.filter(|name| name.as_bytes().starts_with(b"application/json"))
     {
@@ -166,7 +166,7 @@ async fn send(
         .map(Body::new);
     if response.headers().contains_key(Status::GRPC_STATUS) {
         return Err(Status::unavailable(
-            "the replica is no member of a cluster yet",
+            "the replica has not joined a cluster yet",
         ));
     }
     if response.status() == StatusCode::SERVICE_UNAVAILABLE {

@@ -1,5 +1,4 @@
-//! `trimtab demo caller`: calls the demo's service at a steady rate, and prints a line of JSON for
-//! each call.
+//! `trimtab demo caller`: generates steady load and prints one JSON line per request.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -22,29 +21,29 @@ use crate::error::CliError;
 use crate::signals::shutdown_requested;
 
 pub(super) const EXAMPLES: &str = "\
-Calls trimtab.demo.v1.Catalog with the client crate, and prints a line of JSON for each call. It
-ends after Ctrl-C, or when stdin is a pipe that closes.
+Calls trimtab.demo.v1.Catalog using the client crate and prints one JSON line per request. Exits on
+Ctrl-C or, if stdin is a pipe, when the pipe closes.
 
 Examples:
-  trimtab demo caller catalog > calls.json
+  trimtab demo caller catalog > requests.json
   trimtab demo caller catalog --name billing --rate 500 --deadline 2s | jq 'select(.error)'";
 
-/// At high rates, calls begin in small bursts with this interval.
+/// Minimum tick interval. At higher rates, each tick sends a small burst of requests.
 const BURST_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The maximum number of calls in flight. More calls must wait.
+/// Concurrency limit. Further requests are delayed until earlier ones complete.
 const IN_FLIGHT_MAX: u32 = 2_048;
 
 #[derive(Debug, Args)]
 pub(super) struct CallerArgs {
-    /// The service to call
+    /// Service to call
     service: String,
 
-    /// The name in `trimtab status`
+    /// Caller name shown in `trimtab status`
     #[arg(long, default_value = "demo-caller")]
     name: String,
 
-    /// Calls per second
+    /// Requests per second
     #[arg(
         long,
         default_value_t = 100,
@@ -53,12 +52,12 @@ pub(super) struct CallerArgs {
     )]
     rate: u32,
 
-    /// Give up a call after this time
+    /// Per-request timeout
     #[arg(long, default_value = "15s", value_name = "DURATION", value_parser = positive_duration)]
     deadline: Duration,
 }
 
-/// Makes calls until the process is asked to stop, and then waits for the last calls.
+/// Sends requests until shutdown, then waits for in-flight requests to complete.
 pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let mut stdin = PipedLines::from_stdin();
     let client = global.client(&args.name)?;
@@ -95,7 +94,7 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
         }
     }
 
-    // All permits are free when the last call has ended.
+    // Acquiring every permit waits for all in-flight requests to complete.
     let _ = permits.acquire_many(IN_FLIGHT_MAX).await;
     Ok(())
 }
@@ -106,7 +105,7 @@ async fn call(mut catalog: CatalogClient<Balancer>, number: u64, deadline: Durat
     let response = catalog.get_item(GetItemRequest { item_id: number });
     let result = match timeout(deadline, response).await {
         Ok(result) => result,
-        Err(_) => Err(Status::deadline_exceeded("no response in time")),
+        Err(_) => Err(Status::deadline_exceeded("request timed out")),
     };
 
     let release_in = |metadata: &MetadataMap| {
@@ -129,7 +128,7 @@ async fn call(mut catalog: CatalogClient<Balancer>, number: u64, deadline: Durat
         error,
     };
     if let Ok(line) = serde_json::to_string(&call) {
-        // Errors are ignored, because the demo ends its callers when it no longer reads.
+        // Write errors are harmless: the demo kills its callers once it stops reading from them.
         let _ = writeln!(io::stdout().lock(), "{line}");
     }
 }

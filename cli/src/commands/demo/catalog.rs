@@ -1,4 +1,4 @@
-//! The service of the demo, over gRPC and over plain HTTP.
+//! The demo service's gRPC and HTTP handlers.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,28 +21,27 @@ use super::faults::{Fault, Faults};
 use crate::args::duration;
 use crate::error::{CliError, ErrorReason};
 
-/// The header with the release. Every response has it, even an error.
+/// Header identifying the release. Set on every response, including errors.
 pub(super) const RELEASE_HEADER: &str = "demo-release";
-/// The header with the id of the instance.
+/// Header identifying the instance.
 const INSTANCE_HEADER: &str = "demo-instance";
 
-/// How an instance handles its calls.
+/// Flags that control how an instance handles requests.
 #[derive(Debug, Clone, Copy, Args)]
 pub(super) struct HandlerOptions {
-    /// How long each call takes
+    /// Simulated processing time per request
     #[arg(long, default_value = "1ms", value_parser = duration)]
     latency: Duration,
 
-    /// Serve one call at a time in each instance, so that calls queue
+    /// Handle one request at a time per instance, so that requests queue up
     #[arg(long)]
     serial: bool,
 
-    /// Choose the calls that have a fault at random. Otherwise they are spread evenly
+    /// Inject faults at random instead of spacing them evenly
     #[arg(long)]
     random: bool,
 }
 
-/// One instance of the service.
 #[derive(Debug)]
 pub(super) struct Instance {
     group: String,
@@ -50,10 +49,10 @@ pub(super) struct Instance {
     handling: HandlerOptions,
     faults: watch::Receiver<Faults>,
     requests: AtomicU64,
-    /// With `--serial`, each call holds this lock while its latency passes.
+    /// Held during the simulated latency to serialize requests when `--serial` is set.
     worker: Mutex<()>,
     headers: HeaderMap,
-    /// The service that each call needs, with `--calls`.
+    /// Service to call on every request, as set by `--calls`.
     dependency: Option<CatalogClient<Balancer>>,
 }
 
@@ -117,8 +116,9 @@ impl Instance {
         response
     }
 
-    /// Does the work of one call: waits for the latency, calls the dependency, and applies the
-    /// fault. Returns whether the response gets its title.
+    /// Simulates a request by sleeping, calling the dependency and injecting any fault.
+    ///
+    /// Returns whether the response should include its `title` field.
     async fn work(&self) -> Result<bool, Status> {
         let faults = *self.faults.borrow();
         let worker = if self.handling.serial {
@@ -131,7 +131,7 @@ impl Instance {
 
         if let Some(mut dependency) = self.dependency.clone() {
             let response = dependency.get_item(GetItemRequest::default()).await;
-            response.map_err(|_| Status::internal("a dependency has failed"))?;
+            response.map_err(|_| Status::internal("dependency request failed"))?;
         }
 
         let number = if self.handling.random {
@@ -149,7 +149,7 @@ impl Instance {
     }
 }
 
-/// The response for an unknown path or method.
+/// Builds the response for an unknown path or method.
 fn not_found(request: &http::Request<AxumBody>) -> http::Response<AxumBody> {
     let content_type = request.headers().get(http::header::CONTENT_TYPE);
     if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {

@@ -1,4 +1,4 @@
-//! The faults that can be planted in `trimtab demo server`, and what they do to a call.
+//! Fault injection for `trimtab demo server`.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -6,9 +6,10 @@ use std::time::Duration;
 use clap::{Args, Parser};
 use trimtab_admin::percent::{Percent, TOTAL_BASIS_POINTS};
 
-/// The distance between the points of two consecutive calls, on a circle of `TOTAL_BASIS_POINTS` points. The
-/// stride has no common divisor with `TOTAL_BASIS_POINTS`, so `TOTAL_BASIS_POINTS` calls hit each point once. It is near
-/// `TOTAL_BASIS_POINTS` divided by the golden ratio, so even a few calls are spread evenly.
+/// Step between consecutive requests on a ring of `TOTAL_BASIS_POINTS` points.
+///
+/// The stride is coprime with the ring size, so a full cycle visits each point exactly once. It's
+/// also close to the ring size divided by the golden ratio, which spreads even short runs evenly.
 const STRIDE: u64 = 6_181;
 
 /// The largest factor that `--slow` accepts.
@@ -17,19 +18,19 @@ const SLOW_MAX: f64 = 10_000.0;
 #[derive(Debug, Clone, Copy, Args)]
 #[command(next_help_heading = "Faults")]
 pub(super) struct Faults {
-    /// The share of calls that fail, with INTERNAL or 500
+    /// Percentage of requests that fail with INTERNAL or 500
     #[arg(long, default_value = "0%", value_name = "PERCENT")]
     fail: Percent,
 
-    /// The share of calls that get no response
+    /// Percentage of requests that never get a response
     #[arg(long, default_value = "0%", value_name = "PERCENT")]
     hang: Percent,
 
-    /// The share of calls that get a client error, NOT_FOUND or 404
+    /// Percentage of requests that get a client error (NOT_FOUND or 404)
     #[arg(long, default_value = "0%", value_name = "PERCENT")]
     not_found: Percent,
 
-    /// The share of calls that succeed, but whose gRPC response has no title
+    /// Percentage of requests that succeed but omit the title from the gRPC response
     #[arg(long, default_value = "0%", value_name = "PERCENT")]
     no_title: Percent,
 
@@ -38,7 +39,7 @@ pub(super) struct Faults {
     slow: f64,
 }
 
-/// What a fault does to one call.
+/// A fault injected into a single request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     Fail,
@@ -55,12 +56,12 @@ struct Line {
 }
 
 impl Faults {
-    /// Returns the fault of a call, if it has one. Calls are numbered from 0. In a run of
-    /// consecutive numbers, each fault occurs with about its configured share.
+    /// Returns the fault to inject into request `number` (counting from 0), if any.
+    ///
+    /// Over consecutive requests, each fault occurs at roughly its configured rate.
     pub(super) fn for_request(&self, number: u64) -> Option<Fault> {
         let whole = u64::from(TOTAL_BASIS_POINTS);
-        // Without the `+ 1`, the first call would have point 0, and would get a fault however small
-        // the share of that fault is.
+        // The `+ 1` keeps the first request off point 0, which is faulty at any nonzero fault rate.
         let point = (number % whole + 1) * STRIDE % whole;
         let shares = [
             (self.fail, Fault::Fail),
@@ -69,7 +70,7 @@ impl Faults {
             (self.no_title, Fault::NoTitle),
         ];
 
-        // Each fault covers a range of points that is as long as its share.
+        // Each fault covers a range of points proportional to its rate.
         let mut end = 0;
         for (share, fault) in shares {
             end += u64::from(share.basis_points());
@@ -80,7 +81,7 @@ impl Faults {
         None
     }
 
-    /// The time of a call that takes `latency` without faults.
+    /// Returns `latency` multiplied by the `--slow` factor.
     pub(super) fn scale_latency(&self, latency: Duration) -> Duration {
         Duration::try_from_secs_f64(latency.as_secs_f64() * self.slow).unwrap_or(Duration::MAX)
     }
@@ -89,7 +90,7 @@ impl Faults {
 impl FromStr for Faults {
     type Err = clap::Error;
 
-    /// Reads flags such as `--fail 2% --slow 1.5`. An empty line means no faults.
+    /// Parses flags such as `--fail 2% --slow 1.5`. An empty line means no faults.
     fn from_str(line: &str) -> Result<Self, Self::Err> {
         Line::try_parse_from(line.split_whitespace()).map(|line| line.faults)
     }
@@ -99,7 +100,7 @@ fn factor(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(factor) if (1.0..=SLOW_MAX).contains(&factor) => Ok(factor),
         _ => Err(format!(
-            "write a number from 1 to {SLOW_MAX}, for example 1.5"
+            "expected a number from 1 to {SLOW_MAX}, such as 1.5"
         )),
     }
 }
@@ -109,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_fault_has_its_share_of_a_short_run() {
+    fn fault_rates_are_accurate_over_short_runs() {
         let faults: Faults = "--fail 20% --hang 2% --not-found 10%".parse().unwrap();
         for (fault, expected) in [(Fault::Fail, 40), (Fault::Hang, 4), (Fault::NotFound, 20)] {
             let hits = (0..200).filter(|number| faults.for_request(*number) == Some(fault));

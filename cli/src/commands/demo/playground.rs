@@ -1,4 +1,4 @@
-//! `trimtab demo --keep-running`: a registry, instances and callers to try commands on.
+//! `trimtab demo --keep-running`: a local sandbox for trying out commands.
 
 use std::path::PathBuf;
 
@@ -12,24 +12,24 @@ use super::{CATALOG, FRONTEND};
 use crate::error::CliError;
 use crate::output::Output;
 
-/// One in this many calls goes to the frontend. The others go directly to the catalog.
+/// One in this many requests goes to the frontend, and the rest go directly to the catalog.
 const FRONTEND_ONE_IN: u32 = 4;
 
-/// The data that a user needs to try commands.
+/// Connection details for the running sandbox.
 #[derive(Debug, Serialize)]
 struct Playground {
     service: &'static str,
-    /// The address of the console, with its token.
+    /// Console URL, including its token.
     console: String,
     endpoints: String,
-    /// The directory with the certificate of an operator. `None` if the demo runs without TLS.
+    /// Operator certificate directory, or `None` if TLS is disabled.
     tls: Option<PathBuf>,
-    /// The directory of this program, for PATH.
+    /// Directory containing this binary, to add to `PATH`.
     bin_dir: String,
 }
 
-/// Starts a registry, a shop and its callers, and prints commands to try on them. Then shows the
-/// calls to the catalog until the caller drops this future.
+/// Starts the sandbox, prints suggested commands, and displays live catalog traffic until the
+/// future is dropped.
 pub(super) async fn run(
     requests_per_second: u32,
     processes: &mut Processes,
@@ -46,8 +46,8 @@ pub(super) async fn run(
         .start_servers(CATALOG, "v3", &["--fail", "20%"])
         .await?;
 
-    // The screen shows only the calls that go directly to the catalog. So the callers of the
-    // frontend get a counter of their own, which is never read.
+    // The screen only shows traffic sent directly to the catalog, so the frontend's callers get a
+    // throwaway counter.
     let frontend_rate = requests_per_second / FRONTEND_ONE_IN;
     let catalog_rate = requests_per_second - frontend_rate;
     processes
@@ -69,7 +69,7 @@ pub(super) async fn run(
     };
     output.line(&playground, Playground::guide)?;
 
-    // The screen shows which release gets the calls. It must stay open until Ctrl-C.
+    // Keep the live traffic display open until Ctrl-C.
     let _screen = Screen::open(requests);
     std::future::pending().await
 }
@@ -87,13 +87,13 @@ impl Playground {
 In another terminal:
   export PATH=\"{}:$PATH\"
   export TRIMTAB_ENDPOINTS={}{}
-  trimtab status catalog              v1 has all calls, v2 and v3 have none
-  trimtab rollout start catalog v3    fails a fifth of its calls, and is rolled back
+  trimtab status catalog              v1 receives all traffic; v2 and v3 are idle
+  trimtab rollout start catalog v3    v3 has a 20% error rate and is rolled back
   trimtab rollout start catalog v2 --step-time 5s --bake 20s
-  trimtab rollback catalog            takes v2 back by hand
+  trimtab rollback catalog            roll back v2 manually
   trimtab history catalog
 
-Ctrl-C here ends everything and removes its files.
+Press Ctrl-C here to stop the demo and delete its files.
 ",
             self.console,
             self.bin_dir,

@@ -1,4 +1,4 @@
-//! The processes of a demo: replicas, servers and callers. All of them end with the demo.
+//! Manages the demo's replica, server and caller processes, none of which outlive the demo.
 
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
@@ -24,27 +24,27 @@ use crate::error::{CliError, ErrorReason};
 
 const REPLICAS: usize = 3;
 
-/// The number of callers with this client library.
+/// Number of caller processes that share the load on a service.
 const CALLERS: u32 = 3;
 
-/// The instances of each release.
+/// Number of instances per release.
 const INSTANCES: usize = 3;
 
-/// The time limit for a process to become ready. This normally takes much less than a second, but
-/// the machine may be busy.
+/// Startup timeout. Startup normally takes well under a second, but the machine may be busy.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The time limit for the last calls of a caller.
+/// How long a caller has to complete its in-flight requests and exit.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The lifetime of the certificates, which must outlast the demo.
+/// Long enough for the certificates to outlast the demo.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(86_400);
 
-/// The number of log lines that are quoted if a process fails.
+/// Number of log lines to include in the error when a process fails.
 const LOG_TAIL_LINES: usize = 3;
 
-/// A running program. The program is killed when this value is dropped. The demo holds the
-/// program's stdin, so the program sees the end of its input if the demo dies.
+/// A child process that is killed on drop.
+///
+/// The demo holds the child's stdin open, so the child sees EOF if the demo crashes.
 #[derive(Debug)]
 pub(super) struct Process {
     name: String,
@@ -69,19 +69,19 @@ struct Caller {
 
 #[derive(Debug)]
 pub(super) struct Processes {
-    /// The directory for data, logs and certificates. It is removed at the end of the demo.
+    /// Holds data, logs and certificates, and is deleted when the demo exits.
     directory: TempDir,
     replicas: Vec<Replica>,
     servers: Vec<Process>,
     callers: Vec<Caller>,
-    /// Bound sockets that keep other programs from getting the ports of the replicas.
+    /// Bound sockets that stop other processes from taking the replicas' ports.
     reservations: Vec<TcpSocket>,
 
-    /// Signs the certificates of all processes. `None` if the demo runs without TLS.
+    /// CA that issues every process's certificate, or `None` if TLS is disabled.
     authority: Option<Authority>,
 }
 
-/// Returns a command that runs this program with other arguments.
+/// Returns a command that runs this binary with `arguments`.
 fn self_command<S: AsRef<str>>(arguments: &[S]) -> Result<Command, CliError> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(arguments.iter().map(AsRef::as_ref));
@@ -89,7 +89,7 @@ fn self_command<S: AsRef<str>>(arguments: &[S]) -> Result<Command, CliError> {
 }
 
 impl Process {
-    /// Starts a program. Its stderr goes to a file in `directory`.
+    /// Spawns `command`, redirecting its stderr to a log file in `directory`.
     pub(super) fn start(
         name: &str,
         mut command: Command,
@@ -102,20 +102,20 @@ impl Process {
             .stderr(File::create(&log)?)
             .kill_on_drop(true);
 
-        // The user's settings for other replicas must not apply to the demo.
+        // Don't let the user's settings for a real registry leak into the demo.
         for (variable, _) in std::env::vars_os() {
             if variable.to_string_lossy().starts_with("TRIMTAB_") {
                 command.env_remove(variable);
             }
         }
 
-        // In a process group of its own, the program does not get the Ctrl-C of the terminal. Only
-        // the demo gets it, and then ends the other processes in order.
+        // A separate process group shields the child from Ctrl-C, so that the demo can stop its
+        // children in order.
         #[cfg(unix)]
         command.process_group(0);
 
         let mut child = command.spawn().map_err(|error| {
-            CliError::new(ErrorReason::Failed, format!("cannot start {name}: {error}"))
+            CliError::new(ErrorReason::Failed, format!("failed to start {name}: {error}"))
         })?;
         Ok(Self {
             name: name.to_owned(),
@@ -126,7 +126,7 @@ impl Process {
         })
     }
 
-    /// Waits for the next line of the program's output, and returns the line.
+    /// Returns the next line on the process's stdout, which signals that it's ready.
     async fn ready(&mut self) -> Result<String, CliError> {
         let line = async {
             match &mut self.stdout {
@@ -136,18 +136,18 @@ impl Process {
         };
         match timeout(READY_TIMEOUT, line).await {
             Ok(Some(line)) => Ok(line),
-            Ok(None) => Err(self.error("ended before it was ready")),
-            Err(_) => Err(self.error("was not ready in time")),
+            Ok(None) => Err(self.error("exited before it was ready")),
+            Err(_) => Err(self.error("timed out during startup")),
         }
     }
 
     /// Kills the process with SIGKILL.
     pub(super) async fn kill(&mut self) {
-        // This fails only if the process has already ended.
+        // `kill` only fails if the process has already exited.
         let _ = self.child.kill().await;
     }
 
-    /// Returns the exit status, or `None` if the process has not ended within `limit`.
+    /// Returns the exit status, or `None` if the process doesn't exit within `limit`.
     async fn wait_for_exit(&mut self, limit: Duration) -> Option<ExitStatus> {
         match timeout(limit, self.child.wait()).await {
             Ok(Ok(status)) => Some(status),
@@ -155,7 +155,7 @@ impl Process {
         }
     }
 
-    /// Creates an error that quotes the end of the process's log.
+    /// Builds an error that includes the tail of the process's log.
     pub(super) fn error(&self, message: &str) -> CliError {
         let mut error = CliError::new(ErrorReason::Failed, format!("{} {message}", self.name));
         let log = fs::read_to_string(&self.log).unwrap_or_default();
@@ -164,7 +164,7 @@ impl Process {
             .iter()
             .skip(lines.len().saturating_sub(LOG_TAIL_LINES))
         {
-            error = error.hint(format!("its log says: {line}"));
+            error = error.hint(format!("log: {line}"));
         }
         error
     }
@@ -173,7 +173,7 @@ impl Process {
 impl Processes {
     pub(super) fn new(has_tls: bool) -> Result<Self, CliError> {
         let authority = has_tls.then(Authority::new).transpose();
-        let no_ca = |error| CliError::new(ErrorReason::Failed, format!("no CA: {error}"));
+        let no_ca = |error| CliError::new(ErrorReason::Failed, format!("failed to generate a CA: {error}"));
         Ok(Self {
             authority: authority.map_err(no_ca)?,
             directory: tempfile::Builder::new().prefix("trimtab-demo-").tempdir()?,
@@ -188,13 +188,13 @@ impl Processes {
         self.directory.path()
     }
 
-    /// The replicas' addresses, separated by commas.
+    /// Returns the replicas' addresses as a comma-separated list.
     pub(super) fn endpoints(&self) -> String {
         let addresses = self.replicas.iter().map(|replica| replica.address.as_str());
         addresses.collect::<Vec<_>>().join(",")
     }
 
-    /// The replicas, for an admin client.
+    /// Returns a handle to the replicas that authenticates as an operator if TLS is enabled.
     pub(super) fn registry(&self) -> Result<Replicas, CliError> {
         let replicas = Replicas::parse(&self.endpoints())?;
         let Some(directory) = self.certificate(&Role::Operator("demo".into()))? else {
@@ -205,7 +205,8 @@ impl Processes {
         Ok(replicas.with_tls(&credentials.map_err(invalid)?))
     }
 
-    /// The directory with the certificate of a role. `None`: the demo has no TLS.
+    /// Returns the certificate directory for `role`, issuing the certificate on first use. Returns
+    /// `None` if TLS is disabled.
     pub(super) fn certificate(&self, role: &Role) -> Result<Option<PathBuf>, CliError> {
         let Some(authority) = &self.authority else {
             return Ok(None);
@@ -221,31 +222,29 @@ impl Processes {
         Ok(Some(directory))
     }
 
-    /// The flag with which a process of the demo uses TLS, if it does.
+    /// Returns the `--tls` flag for a process with `role`, or `None` if TLS is disabled.
     fn tls_flag(&self, role: &Role) -> Result<Option<String>, CliError> {
         let directory = self.certificate(role)?;
         Ok(directory.map(|directory| format!("--tls={}", directory.display())))
     }
 
-    /// Starts three replicas, and waits until all of them serve. Returns the address of the
-    /// console.
+    /// Starts three replicas, waits until they're all serving, and returns the console URL.
     pub(super) async fn start_replicas(&mut self) -> Result<String, CliError> {
         self.spawn_replicas().await?;
         let (url, serving) =
             console::start(self.registry()?, (Ipv4Addr::LOCALHOST, 0).into()).await?;
-        // The console serves until this process ends, so its task needs no handle.
+        // The console runs until the process exits, so its task can be detached.
         tokio::spawn(serving);
         Ok(url.replacen("/?", "/map?", 1))
     }
 
-    /// Returns a free address on loopback. On Linux, the kernel assigns its port to no other socket
-    /// until the demo ends.
+    /// Returns a free loopback address. On Linux, the port stays reserved until the demo exits.
     fn reserve_address(&mut self) -> Result<String, CliError> {
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
         socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
         let address = socket.local_addr()?.to_string();
-        // Only Linux lets a listener share its address with a socket that does not listen.
+        // Only Linux lets a listener bind to an address held by a non-listening socket.
         if cfg!(target_os = "linux") {
             self.reservations.push(socket);
         }
@@ -291,7 +290,7 @@ impl Processes {
 
     fn replica(&mut self, id: u64) -> Result<&mut Replica, CliError> {
         let found = self.replicas.iter_mut().find(|replica| replica.id == id);
-        found.ok_or_else(|| CliError::new(ErrorReason::Failed, format!("there is no replica {id}")))
+        found.ok_or_else(|| CliError::new(ErrorReason::Failed, format!("replica {id} not found")))
     }
 
     /// Kills a replica with SIGKILL.
@@ -308,8 +307,8 @@ impl Processes {
         self.start_servers(FRONTEND, "v1", &["--calls", CART]).await
     }
 
-    /// Starts the instances of a release, and waits until they are registered. `flags` are passed
-    /// on to `demo server`.
+    /// Starts a release's instances and waits for them to register. `flags` are forwarded to
+    /// `demo server`.
     pub(super) async fn start_servers(
         &mut self,
         service: &str,
@@ -327,7 +326,7 @@ impl Processes {
         command.args(self.tls_flag(&Role::Service(service.into()))?);
 
         let mut process = Process::start(&format!("{service}-{group}"), command, self.directory())?;
-        // The server prints one line for each instance that it has registered.
+        // The server prints one line per registered instance.
         for _ in 0..INSTANCES {
             process.ready().await?;
         }
@@ -335,7 +334,7 @@ impl Processes {
         Ok(())
     }
 
-    /// Starts callers with this client library. They share the load.
+    /// Starts [`CALLERS`] caller processes, splitting `requests_per_second` between them.
     pub(super) async fn start_callers(
         &mut self,
         service: &str,
@@ -355,8 +354,7 @@ impl Processes {
         Ok(())
     }
 
-    /// Starts a program that prints its calls and ends when its stdin closes. Waits for the first
-    /// call.
+    /// Spawns a caller, waits for its first request, and counts its output in `requests`.
     async fn start_caller(
         &mut self,
         name: &str,
@@ -378,24 +376,25 @@ impl Processes {
         Ok(())
     }
 
-    /// Waits until each caller has ended its last calls, and counts them.
+    /// Stops the callers gracefully and waits until all of their requests have been counted.
     pub(super) async fn finish_callers(&mut self) -> Result<(), CliError> {
-        // Closing its stdin tells a caller to stop.
+        // Callers shut down when their stdin closes.
         for caller in &mut self.callers {
             caller.process.stdin = None;
         }
         for caller in &mut self.callers {
             let status = caller.process.wait_for_exit(FINISH_TIMEOUT).await;
             if !status.is_some_and(|status| status.success()) {
-                return Err(caller.process.error("did not end its calls"));
+                return Err(caller.process.error("did not shut down cleanly"));
             }
-            // The process has ended, so its reader ends after it has counted the last lines.
+            // The process has exited, so the reader finishes once it has counted the remaining
+            // lines.
             let _ = (&mut caller.reader).await;
         }
         Ok(())
     }
 
-    /// Ends all processes, and removes the directory.
+    /// Kills all processes and deletes the temporary directory.
     pub(super) async fn shutdown(self) -> Result<(), CliError> {
         let callers = self.callers.into_iter().map(|caller| caller.process);
         let servers = self.servers;

@@ -1,4 +1,4 @@
-//! Counts calls by the release that answered them.
+//! Counts requests by the release that served them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,50 +7,50 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of lost calls whose reason is kept.
+/// Maximum number of error messages to keep for lost requests.
 const REASONS_MAX: usize = 5;
 
-/// One call, as callers print it.
+/// The JSON line that a caller prints for each request.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct RequestRecord {
-    /// The number of calls that the same caller began before this call.
+    /// Per-caller sequence number, starting at 0.
     pub(super) number: u64,
-    /// The start of the call, in seconds since 1970.
+    /// Start time, in seconds since the Unix epoch.
     pub(super) started_at: f64,
     pub(super) seconds: f64,
-    /// The release that answered, even with an error.
+    /// The release that responded, whether successfully or with an error.
     pub(super) release: Option<String>,
     pub(super) error: Option<String>,
 }
 
-/// The calls that one release answered.
+/// Totals for the requests served by one release.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub(super) struct ReleaseStats {
     pub(super) requests: u64,
-    /// The number of calls that were answered with an error.
+    /// Number of error responses.
     pub(super) errors: u64,
-    /// The sum of the durations of the calls.
+    /// Sum of request latencies.
     pub(super) seconds: f64,
 }
 
-/// The counts of the calls that have ended.
+/// Totals for all completed requests.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Requests {
     pub(super) releases: BTreeMap<String, ReleaseStats>,
-    /// Calls that no release answered.
+    /// Number of requests that got no response from any release.
     pub(super) lost: u64,
-    /// The reasons of the first lost calls.
+    /// Error messages from the first few lost requests.
     pub(super) reasons: Vec<String>,
 }
 
-/// A shared handle to one [`Requests`]. The tasks that read the output of the callers add to the
-/// counts, and the screen and the story take snapshots of them.
+/// Shared [`Requests`] counters, updated from the callers' output and read by the screen and the
+/// scenario.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SharedRequests {
     requests: Arc<Mutex<Requests>>,
 }
 
-/// The current time in seconds since 1970.
+/// Returns the current time in seconds since the Unix epoch.
 pub(super) fn wall_clock() -> f64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
     since_epoch.map_or(0.0, |elapsed| elapsed.as_secs_f64())
@@ -90,7 +90,7 @@ impl Requests {
 }
 
 impl SharedRequests {
-    /// Counts the call in a line that a caller has printed. A line that is not a call is ignored.
+    /// Records one line of caller output, ignoring anything that isn't a [`RequestRecord`].
     pub(super) fn add(&self, line: &str) {
         if let Ok(record) = serde_json::from_str(line) {
             self.requests.lock().add(&record);

@@ -1,5 +1,5 @@
-//! The story of the demo. A shop has three services: the frontend calls the cart, which calls the
-//! catalog.
+//! The demo's script, run against a shop in which the frontend calls the cart and the cart calls
+//! the catalog.
 
 use std::time::Duration;
 
@@ -19,18 +19,18 @@ use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_count;
 use crate::output::rollout::{has_ended, share};
 
-/// The time limit for one thing to happen. The machine may be busy.
+/// Timeout for each expected event. Generous, because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The length of a bake. It is long enough for some hundred calls to the new release.
+/// Long enough for the canary to serve a few hundred requests.
 const BAKE: Duration = Duration::from_secs(15);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The leader id of a cluster that has no leader.
+/// Leader ID reported while the cluster has no leader.
 const NO_LEADER: u64 = 0;
 
-/// What has happened in the demo.
+/// The demo's final results.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     pub(super) passed: bool,
@@ -40,7 +40,7 @@ pub(super) struct Report {
 
 #[derive(Debug, Serialize)]
 struct Chapter {
-    /// What should happen, as a sentence.
+    /// The expected outcome, as a sentence.
     claim: &'static str,
     passed: bool,
 }
@@ -49,17 +49,17 @@ pub(super) struct Scenario<'a> {
     pub(super) processes: &'a mut Processes,
     pub(super) screen: &'a Screen,
     pub(super) requests: SharedRequests,
-    /// The time that a reader gets after each chapter. It is also the length of a step.
+    /// Reading time after each chapter. Also used as the rollout step time.
     pub(super) pause: Duration,
 }
 
 impl Scenario<'_> {
     pub(super) async fn run(mut self, requests_per_second: u32) -> Result<Report, CliError> {
         self.screen
-            .headline("A shop starts: frontend calls cart, and cart calls catalog");
+            .headline("Starting a sample shop: frontend calls cart, which calls catalog");
         let console = self.processes.start_replicas().await?;
         self.screen
-            .log(&format!("Watch it in a browser: {console}"));
+            .log(&format!("Follow along in your browser: {console}"));
 
         self.processes.start_shop().await?;
         self.processes
@@ -69,19 +69,19 @@ impl Scenario<'_> {
 
         let chapters = [
             (
-                "A good release has shipped.",
+                "A good release was rolled out.",
                 self.ship_good_release().await?,
             ),
             (
-                "A release that lost a field has gone back, although all its calls succeeded.",
+                "A release with a missing field was rolled back, despite returning no errors.",
                 self.reject_bad_responses().await?,
             ),
             (
-                "The failures of the frontend were traced to a release of the catalog.",
+                "Frontend errors were traced to a bad catalog release.",
                 self.trace_fault().await?,
             ),
             (
-                "A replica of the registry has died, and no call has failed.",
+                "The registry lost its leader, and no requests failed.",
                 self.kill_leader().await?,
             ),
         ];
@@ -97,7 +97,7 @@ impl Scenario<'_> {
     }
 
     async fn ship_good_release(&mut self) -> Result<bool, CliError> {
-        self.screen.headline("1. frontend v2 is a good release");
+        self.screen.headline("1. Rolling out frontend v2, a good release");
         self.processes
             .start_servers(FRONTEND, "v2", &["--calls", CART])
             .await?;
@@ -106,7 +106,7 @@ impl Scenario<'_> {
 
     async fn reject_bad_responses(&mut self) -> Result<bool, CliError> {
         self.screen
-            .headline("2. frontend v3 answers each call with OK, but a field is missing");
+            .headline("2. Rolling out frontend v3, which returns OK but omits a field");
         self.processes
             .start_servers(FRONTEND, "v3", &["--calls", CART, "--no-title", "100%"])
             .await?;
@@ -116,7 +116,7 @@ impl Scenario<'_> {
 
     async fn trace_fault(&mut self) -> Result<bool, CliError> {
         self.screen
-            .headline("3. A person switches to catalog v2, which fails most calls");
+            .headline("3. An operator switches to catalog v2, which has a 70% error rate");
         self.processes
             .start_servers(CATALOG, "v2", &["--fail", "70%"])
             .await?;
@@ -124,14 +124,23 @@ impl Scenario<'_> {
         let switch = ServiceShift::new(CATALOG, ShiftTarget::SwitchTo("v2".to_owned()));
         admin.shift(&[switch], &options()).await?;
 
-        let alarm = poll_until("the alarm of the cause", async || {
+        let alarm = poll_until("an alarm that identifies the cause", async || {
             let alarms = admin.describe(CATALOG).await?.alarms;
             Ok(alarms.into_iter().find(|alarm| {
                 alarm.action.is_some() && alarm.affected.iter().any(|name| name == FRONTEND)
             }))
         })
         .await?;
-        self.screen.log(&format!("The alarm: {alarm}"));
+        self.screen.log(&format!("Alarm: {}", alarm.message));
+        if let Some(action) = &alarm.action {
+            if !alarm.advice.is_empty() {
+                self.screen.log(&format!("{}:", alarm.advice));
+            }
+            self.screen.log(&action.command);
+        }
+        for detail in &alarm.details {
+            self.screen.log(&format!("{detail}."));
+        }
         sleep(self.pause).await;
 
         let Some(action) = alarm
@@ -140,7 +149,7 @@ impl Scenario<'_> {
         else {
             return Ok(false);
         };
-        self.screen.log("The person runs that command.");
+        self.screen.log("The operator runs the suggested command.");
         let target = RollbackTarget::new(&action.service, Undo::Group(action.target));
         admin.rollback(&[target], &options()).await?;
         self.wait_for_recovery().await?;
@@ -150,7 +159,7 @@ impl Scenario<'_> {
 
     async fn kill_leader(&mut self) -> Result<bool, CliError> {
         self.screen
-            .headline("4. The leader of the registry is killed");
+            .headline("4. Killing the registry's leader");
         let admin = self.admin()?;
         let before = self.requests.snapshot();
         let leader = admin.cluster_status().await?.leader_id;
@@ -167,11 +176,11 @@ impl Scenario<'_> {
         let after = self.requests.snapshot();
         let requests = after.total() - before.total();
         let failed = after.failed() - before.failed();
-        self.screen.log(&format!("Replica {next} leads instead of replica {leader}. Of {} calls since then, {failed} have failed.", format_count(requests)));
+        self.screen.log(&format!("Replica {next} took over from replica {leader}, and {failed} of {} requests failed.", format_count(requests)));
         Ok(requests > 0 && failed == 0)
     }
 
-    /// Runs a rollout of the frontend, with steps of seconds instead of minutes.
+    /// Rolls out a frontend release, with steps shortened from minutes to seconds.
     async fn roll_out(&self, group: &str) -> Result<Rollout, CliError> {
         let start = Start {
             canaries: vec![GroupRef {
@@ -186,8 +195,8 @@ impl Scenario<'_> {
                 ],
                 step_time: Some(self.pause),
                 bake: Some(BAKE),
-                // All processes compete for the cores of one machine, so latencies vary by chance.
-                // These signals depend on latencies, and could roll back a good release.
+                // Latency is noisy because all processes share one machine. Ignore the signals that
+                // depend on it, which could roll back a good release.
                 ignore: ["latency", "in-flight", "service"]
                     .map(IgnoreRule::new)
                     .into(),
@@ -201,35 +210,35 @@ impl Scenario<'_> {
         let key = RolloutKey::Id(started.rollout().id);
 
         let mut shown_step = None;
-        let rollout = poll_until("the end of the rollout", async || {
+        let rollout = poll_until("the rollout to finish", async || {
             let rollout = admin.rollout(&key).await?.rollout().clone();
             if !has_ended(&rollout)
                 && shown_step != rollout.step
                 && let Some(share) = share(&rollout)
             {
                 self.screen
-                    .log(&format!("{group} gets {share} of the calls."));
+                    .log(&format!("{group} is receiving {share} of traffic."));
                 shown_step = rollout.step;
             }
             Ok(Some(rollout).filter(has_ended))
         })
         .await?;
 
-        // The first sentence of the verdict has its reason.
+        // The verdict's first sentence gives the reason.
         let reason = rollout.message.split(". ").next().unwrap_or_default();
         let end = if rollout.state() == RolloutState::Completed {
-            "has all calls"
+            "passed canary analysis and now receives 100% of traffic".to_owned()
         } else {
-            "was rolled back"
+            format!("was rolled back: {reason}")
         };
         self.screen
-            .log(&format!("{group} {end}, because {reason}."));
+            .log(&format!("{group} {end}."));
         sleep(self.pause).await;
         Ok(rollout)
     }
 
     async fn wait_for_recovery(&self) -> Result<(), CliError> {
-        poll_until("the end of the failures", async || {
+        poll_until("the errors to stop", async || {
             let before = self.requests.snapshot();
             sleep(Duration::from_secs(1)).await;
             let after = self.requests.snapshot();
@@ -253,7 +262,7 @@ impl Report {
             .map(|chapter| {
                 format!(
                     "{} {}\n",
-                    if chapter.passed { "√" } else { "× Not so:" },
+                    if chapter.passed { "√" } else { "× Expected:" },
                     chapter.claim
                 )
             })
@@ -261,7 +270,7 @@ impl Report {
         let lost = match self.totals.lost {
             0 => String::new(),
             lost => format!(
-                "× {lost} calls got no answer: {}\n",
+                "× {lost} requests got no response: {}\n",
                 self.totals.reasons.join("; ")
             ),
         };
@@ -276,7 +285,9 @@ fn options() -> ChangeOptions {
     }
 }
 
-/// Calls `poll` until it returns a value. After [`TIMEOUT`], fails with an error that names `description`.
+/// Calls `poll` until it returns a value, failing after [`TIMEOUT`].
+///
+/// `description` names the awaited event in the timeout error.
 async fn poll_until<T>(
     description: &str,
     mut poll: impl AsyncFnMut() -> Result<Option<T>, CliError>,
@@ -290,7 +301,7 @@ async fn poll_until<T>(
     }
 
     let message = format!(
-        "the demo has waited {TIMEOUT:.0?} for {description}. This machine may be too busy"
+        "timed out after {TIMEOUT:.0?} waiting for {description}; this machine may be overloaded"
     );
-    Err(CliError::new(ErrorReason::Failed, message).hint("trimtab demo --requests-per-second 60"))
+    Err(CliError::new(ErrorReason::Failed, message).hint("retry with less traffic: trimtab demo --requests-per-second 60"))
 }

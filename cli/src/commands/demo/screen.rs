@@ -1,5 +1,4 @@
-//! Prints the steps of a demo on stderr. On a terminal, it also shows the calls of the last second
-//! below them.
+//! Prints the demo's narration to stderr, with a live traffic display below it on a terminal.
 
 use std::collections::VecDeque;
 use std::io::{self, IsTerminal, Write};
@@ -18,15 +17,15 @@ use crate::output::table::{BAD, DIM, GOOD, wrapped};
 
 const DRAW_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The calls are counted over this number of drawings, which take one second.
+/// Number of frames over which rates are computed, adding up to one second.
 const WINDOW: usize = 5;
 
-/// The width of the bar for all calls, in columns. A line must fit in 80 columns.
+/// Width of a 100% bar, chosen so that a line fits in 80 columns.
 const BAR_WIDTH: usize = 20;
 
 const HEADLINE: Style = AnsiColor::Cyan.on_default().bold();
 
-/// Draws until dropped.
+/// The demo's display, which refreshes until dropped.
 #[derive(Debug)]
 pub(super) struct Screen {
     shared: Arc<Mutex<Shared>>,
@@ -36,7 +35,7 @@ pub(super) struct Screen {
 #[derive(Debug)]
 struct Shared {
     requests: SharedRequests,
-    /// The time and the counts of the calls at each of the last drawings, oldest first.
+    /// Timestamped request totals from the most recent frames, oldest first.
     recent: VecDeque<(Instant, Requests)>,
     live: LiveRegion,
     started: Instant,
@@ -70,7 +69,7 @@ impl Screen {
     }
 
     pub(super) fn log(&self, text: &str) {
-        // A URL has no spaces, so it stays on one line.
+        // Wrapping only breaks at spaces, so URLs stay on one line.
         let lines = anstream::adapter::strip_str(&wrapped(" ", Style::new(), text)).to_string();
         for line in lines.lines() {
             self.shared.lock().print(line, Style::new());
@@ -87,7 +86,7 @@ impl Drop for Screen {
     }
 }
 
-// Errors are ignored, because the demo continues if stderr is closed.
+// Write errors are ignored so that the demo keeps running if stderr is closed.
 impl Shared {
     fn print(&mut self, text: &str, style: Style) {
         self.erase();
@@ -116,7 +115,7 @@ impl Shared {
         let Some((newest_time, after)) = self.recent.back() else {
             return;
         };
-        // The first drawing has only one sample, and the rate must not divide by zero.
+        // The first frame has only one sample, so avoid dividing by zero.
         let seconds = newest_time
             .duration_since(*oldest_time)
             .as_secs_f64()
@@ -127,8 +126,7 @@ impl Shared {
     }
 }
 
-/// Formats one line for each release: its share of the calls as a bar, calls a second, mean
-/// latency, and failures.
+/// Formats one line per release, showing its traffic share, request rate, mean latency and errors.
 fn live_lines(before: &Requests, after: &Requests, seconds: f64) -> String {
     let total = (after.total() - before.total()).max(1) as f64;
     let failed = |errors: u64| match errors {
@@ -156,7 +154,7 @@ fn live_lines(before: &Requests, after: &Requests, seconds: f64) -> String {
     let mut lines: String = after.releases.iter().map(line).collect();
     if after.lost > before.lost {
         let lost = failed(after.lost - before.lost);
-        lines.push_str(&format!("without an answer: {lost}\n"));
+        lines.push_str(&format!("no response: {lost}\n"));
     }
     lines
 }

@@ -1,4 +1,4 @@
-//! `trimtab demo server`: registers instances of the demo's service, and drains them at the end.
+//! `trimtab demo server`: runs and registers demo instances, and drains them on shutdown.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -21,11 +21,11 @@ use crate::error::{CliError, ErrorReason};
 use crate::signals::shutdown_requested;
 
 pub(super) const EXAMPLES: &str = "\
-Serves trimtab.demo.v1.Catalog over gRPC, and / over HTTP. It drains and ends after Ctrl-C, or when
-its group is torn down.
+Serves trimtab.demo.v1.Catalog over gRPC and / over HTTP. The server drains and exits on Ctrl-C or
+when its group is torn down.
 
-If stdin is a pipe, each line replaces the faults, for example `--fail 20%`. An empty line ends all
-faults. The server ends at once when the pipe closes.
+If stdin is a pipe, you can replace the injected faults by writing a line such as `--fail 20%`, or
+clear them with an empty line. The server exits immediately when the pipe closes.
 
 Examples:
   trimtab demo server catalog v41 old --instances 3 --latency 20ms
@@ -34,16 +34,16 @@ Examples:
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct ServerArgs {
-    /// The service
+    /// Service name
     service: String,
 
-    /// The release it runs
+    /// Group (release) name
     group: String,
 
-    /// The id of the instance
+    /// Instance ID
     id: String,
 
-    /// Run so many instances, with the ids ID-1, ID-2, ... and a port each
+    /// Number of instances to run, each on its own port and named ID-1, ID-2, ...
     #[arg(
         long,
         value_name = "N",
@@ -52,19 +52,19 @@ pub(super) struct ServerArgs {
     )]
     instances: Option<u32>,
 
-    /// Where it listens
+    /// Address to listen on
     #[arg(long, default_value = "127.0.0.1:0", value_name = "IP:PORT")]
     listen: SocketAddr,
 
-    /// Call this service of demo servers for each call, and fail if that call fails
+    /// Call this demo service on every request, and fail if it fails
     #[arg(long, value_name = "SERVICE", conflicts_with = "no_register")]
     calls: Option<String>,
 
-    /// The zone it runs in
+    /// Zone to register in
     #[arg(long)]
     zone: Option<String>,
 
-    /// Do not contact the registry, and end at once when asked to, as many servers in Pods do
+    /// Don't register, and exit without draining, like many servers that run in Pods
     #[arg(long, conflicts_with = "zone")]
     no_register: bool,
 
@@ -129,14 +129,14 @@ pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), Cl
             },
             () = &mut stopped, if !stopping.is_cancelled() => stopping.cancel(),
             line = stdin.next() => {
-                let line = line.ok_or_else(|| failed("stdin has ended"))?;
+                let line = line.ok_or_else(|| failed("stdin was closed"))?;
                 faults.send_replace(line.parse().map_err(failed)?);
             }
         }
     }
 }
 
-/// Runs one instance until `stopping` or a teardown.
+/// Runs one instance until `stopping` is canceled or its group is torn down.
 async fn serve(
     instance: Instance,
     args: ServerArgs,
@@ -155,8 +155,8 @@ async fn serve(
         .bind(args.listen)
         .await?;
 
-    // A program that reads this line may move calls to the group at once, so the line must wait
-    // until the registry knows the instance.
+    // Print the line only after registration, because a script may shift traffic to the group as
+    // soon as it reads it.
     let address = instance.local_addr();
     let registered = instance.registered();
     let printing = async {
@@ -173,8 +173,8 @@ async fn serve(
     Ok(printed?)
 }
 
-/// Imitates a server that does not know Trimtab. The server runs until `stopping` is cancelled, and
-/// its calls in flight then fail.
+/// Simulates a server that is unaware of Trimtab. In-flight requests fail when `stopping` is
+/// canceled.
 async fn serve_unregistered(
     instance: Instance,
     args: ServerArgs,
@@ -182,7 +182,7 @@ async fn serve_unregistered(
 ) -> Result<(), CliError> {
     let listener = TcpListener::bind(args.listen).await?;
     let address = listener.local_addr()?;
-    writeln!(io::stdout(), "{} listens at {address}", args.id)?;
+    writeln!(io::stdout(), "{} is listening on {address}", args.id)?;
 
     let server = Server::builder()
         .accept_http1(true)

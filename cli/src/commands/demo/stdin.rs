@@ -1,11 +1,13 @@
-//! The pipe through which another program steers a demo server or a demo caller.
+//! Lets a parent process control a demo server or caller through stdin.
 
 use tokio::sync::mpsc;
 
 use crate::signals::stdin_lines;
 
-/// The lines of stdin, if it is a pipe. Any other stdin is ignored: a background job that reads its
-/// terminal is stopped, and the immediate end of /dev/null would end the program.
+/// Lines read from stdin, if it's a pipe.
+///
+/// Other kinds of stdin are ignored. Reading from a terminal would suspend a background job, and
+/// the immediate EOF from `/dev/null` would trigger a shutdown.
 #[derive(Debug)]
 pub(super) struct PipedLines(Option<mpsc::Receiver<String>>);
 
@@ -14,7 +16,7 @@ impl PipedLines {
         Self(is_pipe().then(stdin_lines))
     }
 
-    /// The next line, or `None` when the pipe is closed. Never resolves without a pipe.
+    /// Returns the next line, or `None` once the pipe closes. Never resolves if stdin isn't a pipe.
     pub(super) async fn next(&mut self) -> Option<String> {
         match &mut self.0 {
             Some(lines) => lines.recv().await,

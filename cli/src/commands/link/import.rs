@@ -1,4 +1,5 @@
-//! Follows one service in the other region, and confirms each of its changes there.
+//! Watches one service in the remote region, and acks each change once local callers have applied
+//! it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,25 +19,25 @@ use trimtab_registry::name::ID_BYTES_MAX;
 use super::{InstanceSet, Link, RETRY_BACKOFF, release};
 use crate::actor;
 
-/// The other registry counts as unreachable after this time.
+/// Timeout after which the remote registry is considered unreachable.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long the imported instances are kept after the other registry stops knowing the service. A
-/// registry that has lost its data knows no service until the instances have registered again,
-/// although they still run.
+/// How long to keep imported instances after their service disappears from the remote registry.
+///
+/// If that registry lost its data, the instances are still running and need time to re-register.
 const ABSENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The time limit of the wait for local callers to stop using removed instances. A local caller
-/// that hangs must not delay a teardown in the other region for long. Within this time, another
-/// copy of the link can still take over.
+/// How long to wait for local callers to stop using removed instances.
+///
+/// Short enough that a hung caller doesn't stall a remote teardown, but long enough for a standby
+/// copy of the link to take over.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The maximum number of changes that wait for local callers. Each of them holds a stream open, so
-/// at this limit the link reads no further change.
+/// Maximum number of changes awaiting local acks. Each holds a stream open, so the link stops
+/// reading changes at this limit.
 const UNCONFIRMED_MAX: usize = 32;
 
-/// The metadata keys that are not imported, because they describe the machines and the workloads of
-/// the other region.
+/// Metadata that isn't imported because it describes the remote region's machines and workloads.
 const EXCLUDED_METADATA_KEYS: [&str; 4] = [
     metrics_endpoint::KEY,
     pod_metadata::TEMPLATE_KEY,
@@ -44,7 +45,7 @@ const EXCLUDED_METADATA_KEYS: [&str; 4] = [
     pod_metadata::BYPASS_KEY,
 ];
 
-/// Imports a service, and starts again after each error. Never returns.
+/// Imports a service, retrying after every error. Never returns.
 pub(super) async fn run(link: &Link, service: &str, local: &AdminClient, remote: &AdminClient) {
     let remote = remote.clone().with_timeout(DEADLINE);
     loop {
@@ -63,8 +64,8 @@ async fn watch(
     let name = format!("{} on {}", link.name, actor::host().unwrap_or_default());
     let mut watch = remote.watch(service, &name).into_link();
     let mut is_absent = false;
-    // Imports go on while earlier changes wait for a local caller. Otherwise one slow caller would
-    // leave all others with the addresses of stopped instances.
+    // Keep importing while earlier changes await local acks, so that one slow caller can't leave
+    // the others routing to stopped instances.
     let mut unconfirmed = FuturesOrdered::new();
 
     loop {
@@ -93,7 +94,7 @@ async fn watch(
                 WatchEvent::Staleness { possibly_stale } => {
                     link.set_problem(
                         service,
-                        possibly_stale.then(|| "the other registry has no leader".to_owned()),
+                        possibly_stale.then(|| "the remote registry has no leader".to_owned()),
                     );
                     continue;
                 }
@@ -110,20 +111,20 @@ async fn watch(
     }
 }
 
-/// Like [`wait_until_unused`], but retries after errors, and gives up after [`PROPAGATION_TIMEOUT`].
+/// Like [`wait_until_unused`], but retries on error and gives up after [`PROPAGATION_TIMEOUT`].
 async fn wait_for_local_callers(
     link: &Link,
     service: &str,
     removed: &[Instance],
     local: &AdminClient,
 ) {
-    // A change that removes no instance waits for no caller. The changes that a link in the
-    // opposite direction makes are all of this kind, so two links never wait for each other.
+    // Only removals need to wait. Changes made by a link in the opposite direction never remove
+    // instances from this import, so two links can't deadlock.
     if removed.is_empty() {
         return;
     }
 
-    // An error of the local registry does not show that its callers have followed.
+    // Retry on error, since local callers may still be using the removed instances.
     let propagation = async {
         while wait_until_unused(link, service, removed, local)
             .await
@@ -135,13 +136,15 @@ async fn wait_for_local_callers(
     if timeout(PROPAGATION_TIMEOUT, propagation).await.is_err() {
         warn!(
             service,
-            "local callers may still use instances that the other region has removed"
+            "timed out waiting for local callers to stop using removed remote instances"
         );
     }
 }
 
-/// Waits until no local caller uses the `removed` instances. This asks the local registry, because
-/// another copy of the link may be the one that writes.
+/// Waits until local callers have stopped using the `removed` instances.
+///
+/// Watches the local registry for the removal, because another copy of the link may be the active
+/// writer.
 async fn wait_until_unused(
     link: &Link,
     service: &str,
@@ -155,7 +158,7 @@ async fn wait_until_unused(
             WatchEvent::Absent { .. } => return Ok(()),
             WatchEvent::Staleness { .. } => continue,
         };
-        // Local groups get the calls, so no caller uses an imported instance.
+        // While local groups serve the traffic, no caller uses imported instances.
         if release::destination(&view, InstanceStatus::Ready).level < Level::Remote {
             return Ok(());
         }
@@ -172,7 +175,7 @@ async fn wait_until_unused(
             .iter()
             .filter(|caller| caller.profile.is_some_and(|profile| profile.is_link))
             .count();
-        // If only links have not confirmed, the wait is over, because a link sends no calls.
+        // Links send no traffic, so stop waiting if they're the only callers that haven't acked.
         if links > 0 && response.confirmed as usize + links == response.callers as usize {
             break;
         }
@@ -184,12 +187,11 @@ fn is_same(a: &Instance, b: &Instance) -> bool {
     a.id == b.id && a.address == b.address
 }
 
-/// The instances of the release that the link imports, as instances of its own group.
+/// Converts the selected remote release's instances into members of the link's group.
 fn importable(link: &str, view: &View) -> InstanceSet {
     let imported = release::to_import(view).into_iter().map(|instance| {
-        // Both regions can have an instance with the same id, so the id gets the name of the link
-        // as a prefix. An id can also be an address, whose colons and brackets are not valid in
-        // such a name.
+        // Prefix the ID with the link's name to avoid collisions with local instances. IDs can be
+        // addresses, whose colons and brackets aren't valid in a name.
         let id = instance.id.replace([':', '[', ']'], "-");
         let id: String = format!("{link}.{id}").chars().take(ID_BYTES_MAX).collect();
 
@@ -220,7 +222,7 @@ impl Link {
             .is_some_and(|set| !set.is_empty())
     }
 
-    /// Replaces the instances to import for a service. Returns the instances that this removes.
+    /// Replaces a service's desired instances and returns those that were removed.
     fn set_instances(&self, service: &str, set: &InstanceSet) -> Vec<Instance> {
         self.set_problem(service, None);
         let mut before = None;
@@ -255,9 +257,9 @@ impl Link {
                     match &problem {
                         Some(problem) => warn!(
                             service,
-                            problem, "the link is broken, and the last instances stay"
+                            problem, "link is down; keeping the last known instances"
                         ),
-                        None => info!(service, "the link works again"),
+                        None => info!(service, "link recovered"),
                     }
                     desired.problem = problem;
                     true

@@ -1,12 +1,12 @@
-//! Chooses the release of the other region that a link imports (pure).
+//! Selects which of the remote region's releases a link imports. Performs no I/O.
 
 use trimtab_proto::v1::{self, Instance, InstanceStatus, View};
 use trimtab_registry::destination::{Destination, Level};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::policy::FallbackPolicy;
 
-/// The groups that get the calls of a view, each with the capacity of its instances that have this
-/// `status`. Other instances do not count.
+/// Returns the groups that receive a view's traffic and their capacities, counting only instances
+/// with the given `status`.
 pub(super) fn destination(view: &View, status: InstanceStatus) -> Destination<(&str, u64)> {
     let route = view.route();
     let policy = match route.policy.unwrap_or_default().fallback() {
@@ -42,8 +42,10 @@ pub(super) fn destination(view: &View, status: InstanceStatus) -> Destination<(&
     }))
 }
 
-/// The instances to import. If none is ready, they are the suspect ones, which the other region
-/// calls too: they may only have lost the connection to their registry.
+/// Returns the instances to import.
+///
+/// Falls back to suspect instances if none are ready, as the remote region's own callers do. They
+/// may only have lost their registry connection.
 pub(super) fn to_import(view: &View) -> Vec<&Instance> {
     for status in [InstanceStatus::Ready, InstanceStatus::Suspect] {
         if let Some(group) = group_to_import(view, status) {
@@ -53,20 +55,19 @@ pub(super) fn to_import(view: &View) -> Vec<&Instance> {
     Vec::new()
 }
 
-/// Returns the group to import. The candidates are the groups that get the other region's own calls
-/// and have at least half the capacity of the largest such group. The oldest candidate is chosen.
-/// During a rollout that is the control, unless it has shrunk.
+/// Returns the oldest group that serves the remote region's traffic and has at least half the
+/// capacity of the largest such group.
 ///
-/// No release that a rollout has never judged is imported, and nothing that the other region has
-/// imported itself.
+/// During a rollout, this is the control unless it has been scaled down. Dark groups are never
+/// imported because they're unproven, and neither are groups that the remote region imports itself.
 fn group_to_import(view: &View, status: InstanceStatus) -> Option<&str> {
     let Destination { level, groups } = destination(view, status);
     if matches!(level, Level::Dark | Level::Remote) {
         return None;
     }
 
-    // The route has the order of its groups, newest first. A view does not have the ages of standby
-    // groups, so the largest of them is taken.
+    // `bucket_order` lists the weighted groups newest first. Views don't include the age of standby
+    // groups, so the largest one wins.
     let order = &view.route().bucket_order;
     let largest = groups.iter().map(|(_, capacity)| *capacity).max()?;
     groups
@@ -93,7 +94,7 @@ mod tests {
 
     use super::*;
 
-    /// Each group has its state and the number of its ready instances. The oldest comes first.
+    /// Builds a view from `(name, state, ready instances)` entries, oldest group first.
     fn view(groups: &[(&str, v1::GroupState, usize)]) -> View {
         let mut view = View::default();
         let mut route = Route::default();
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn standby_group_is_imported_when_it_gets_the_calls() {
+    fn standby_group_is_imported_when_it_serves_traffic() {
         assert_eq!(
             imported(&[("v1", Standby, 6), ("v2", Active, 1)]).unwrap(),
             "v2"

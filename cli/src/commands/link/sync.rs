@@ -22,15 +22,15 @@ use crate::error::CliError;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// If a replica does not answer within this time, the link changes to another replica.
+/// How long to wait for a response before failing over to another replica.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often all instances are written again, even if they have not changed. An operator can allow
-/// the link at any time, and the registry can lose its instances.
+/// How often to rewrite all instances even if unchanged, in case an operator has just allowed the
+/// link or the registry has lost them.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The maximum length of the problem in a heartbeat. The registry accepts 512 bytes, and a
-/// character has at most 4 bytes.
+/// Keeps a heartbeat's `problem` within the registry's 512-byte limit, at up to 4 bytes per
+/// character.
 const PROBLEM_CHARS_MAX: usize = 128;
 
 /// A stream to the leader, with one request in flight at a time.
@@ -43,12 +43,13 @@ struct Stream {
 struct WriteOutcome {
     /// The number of instances that were sent.
     instances: usize,
-    /// The reason for the first instance that the registry refused.
+    /// Why the registry rejected the first rejected instance, if there was one.
     rejection: Option<String>,
 }
 
-/// Writes the wanted instances, and reconnects after each error. Returns only if the registry
-/// refuses the certificate of a link that has never connected.
+/// Keeps the desired instances synced to the local registry, reconnecting after errors.
+///
+/// Only returns if permission is denied before the first successful connection.
 pub(super) async fn run_writer(
     link: &Link,
     mut replicas: Replicas,
@@ -70,8 +71,8 @@ pub(super) async fn run_writer(
             }
             Err(error @ Error::PermissionDenied(_)) if !has_connected => return error.into(),
             Err(error) => {
-                // A connection keeps the certificate that it began with, which may have expired.
-                // New connections load the certificate files again.
+                // Existing connections keep their original certificate, which may have expired, so
+                // reload the files and reconnect.
                 replicas = global.replicas().unwrap_or(replicas);
                 error.to_string()
             }
@@ -80,7 +81,7 @@ pub(super) async fn run_writer(
         if last_error != error {
             warn!(
                 error,
-                "the link has no stream to the local registry, and tries again"
+                "failed to sync with the local registry; retrying"
             );
             last_error = error;
         }
@@ -90,18 +91,18 @@ pub(super) async fn run_writer(
 
 fn log_import(service: &str, outcome: &WriteOutcome) {
     match (outcome.instances, outcome.rejection.as_deref()) {
-        (_, Some(reason)) => warn!(service, reason, "the local registry refuses instances"),
+        (_, Some(reason)) => warn!(service, reason, "local registry rejected imported instances"),
         (0, None) => warn!(
             service,
-            "the other region has no ready instance, so no failover is possible"
+            "failover unavailable: the remote region has no ready instances"
         ),
         (instances, None) => info!(service, instances, "imported"),
     }
 }
 
 impl Stream {
-    /// Opens a stream and waits for its first response, because only a response shows that the
-    /// replica is the leader.
+    /// Opens a stream and waits for the first response, which confirms that the replica is the
+    /// leader.
     async fn open(channel: ReplicaChannel, link: &Link) -> Result<tonic::Response<Stream>, Status> {
         let open = SyncOpen {
             source: link.name.clone(),
@@ -118,7 +119,7 @@ impl Stream {
     async fn write(mut self, link: &Link) -> Result<std::convert::Infallible, Status> {
         let mut changes = link.desired.subscribe();
         let mut resync_at = Instant::now();
-        // The last result of each service that was logged.
+        // The last outcome logged for each service, to avoid repeating it.
         let mut logged = BTreeMap::<String, WriteOutcome>::new();
         let mut written = BTreeMap::<String, InstanceSet>::new();
 
@@ -151,7 +152,8 @@ impl Stream {
                 }
 
                 if is_resync_due {
-                    // This removes the services that the link has imported before its restart.
+                    // Sending the full list removes stale imports, including any from before the
+                    // link restarted.
                     self.request(Request::Services(SourceServices {
                         services: desired.into_keys().collect(),
                     }))
@@ -175,7 +177,7 @@ impl Stream {
             known: None,
         };
         let Response::Result(result) = self.request(Request::Instances(request)).await? else {
-            return Err(Status::internal("the response fits no request"));
+            return Err(Status::internal("unexpected response type"));
         };
 
         let first_rejected = result.rejected.into_iter().next();
@@ -191,7 +193,7 @@ impl Stream {
         let receive = async {
             loop {
                 match self.sync.next().await? {
-                    // A link restores no routes, so it has no use for `Known` and waits on.
+                    // Skip `Known` responses, which only matter to sources that restore routes.
                     Some(Response::Known(_)) | None => {}
                     Some(response) => return Ok(response),
                 }
@@ -199,7 +201,7 @@ impl Stream {
         };
         timeout(RESPONSE_TIMEOUT, receive)
             .await
-            .map_err(|_| Status::unavailable("the replica does not answer"))?
+            .map_err(|_| Status::unavailable("timed out waiting for the replica to respond"))?
     }
 }
 
@@ -209,7 +211,7 @@ fn heartbeat(desired: &BTreeMap<String, DesiredImport>) -> SyncHeartbeat {
         desired
             .problem
             .as_deref()
-            .or(is_unknown.then_some("the other registry has not answered yet"))
+            .or(is_unknown.then_some("the remote registry has not responded yet"))
     });
     SyncHeartbeat {
         problem: problem

@@ -39,13 +39,13 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct BakeArgs {
-    /// The service
+    /// Service name
     service: String,
 
-    /// The release to analyze. It must be receiving traffic
+    /// Release to analyze. It must be receiving traffic
     group: String,
 
-    /// Minimum time of the bake [default: 10m]
+    /// Minimum bake duration [default: 10m]
     #[arg(long = "for", value_name = "DURATION", value_parser = positive_duration)]
     time: Option<Duration>,
 
@@ -104,7 +104,7 @@ fn announce(started: &StartRolloutResponse, context: &Context) {
     let id = started.rollout().id;
     if started.needs_own_bake {
         output.log_progress(&format!(
-            "waiting for bake {id}, which has other options, before starting this one"
+            "waiting for bake {id}, which has different options, before starting this one"
         ));
     } else if started.joined && has_ended(started.rollout()) {
         output.log_progress(&format!(

@@ -1,4 +1,5 @@
-//! `--check`: runs a command after each step, and steers the rollout by its exit code.
+//! `--check`: runs a command after each step and resumes, pauses or aborts the rollout based on its
+//! exit code.
 
 mod shell;
 
@@ -18,27 +19,28 @@ use crate::output::rollout::{awaited_step, has_ended, release, service, share};
 
 #[derive(Debug, Args)]
 pub(super) struct CheckArgs {
-    /// Run this shell command when a step has passed. Exit code 0 continues, 75 runs it again, 126
-    /// and 127 pause, and any other rolls back. It gets TRIMTAB_ROLLOUT_ID, _SERVICES, _CANARIES,
-    /// _CONTROLS, _SHARE, _STEP_START and _STEP_SECONDS. Implies waiting
+    /// Shell command to run after each step passes. Exit code 0 continues the rollout, 75 retries
+    /// the command, 126 and 127 pause, and anything else rolls back. Its environment includes
+    /// TRIMTAB_ROLLOUT_ID, _SERVICES, _CANARIES, _CONTROLS, _SHARE, _STEP_START and _STEP_SECONDS.
+    /// Implies --wait
     #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new())]
     check: Option<String>,
 }
 
-/// Runs the checks of one rollout.
+/// Runs the `--check` command whenever a rollout pauses for it.
 #[derive(Debug)]
 pub(super) struct CheckRunner {
     command: String,
     actor: String,
-    /// The current check. It is kept until the registry has its result, or no longer needs it.
+    /// The current check, kept until the registry has received its result or no longer needs it.
     run: Option<Run>,
 }
 
-/// The check of one step. Dropping it stops the command.
+/// The check for a single step. Dropping it terminates the command.
 #[derive(Debug)]
 struct Run {
     step: u32,
-    /// The name of the check in messages, such as "the check at 5%".
+    /// Label used in messages, such as "the check at 5%".
     name: String,
     task: AbortOnDropHandle<CheckResult>,
     result: Option<CheckResult>,
@@ -51,7 +53,7 @@ impl CheckArgs {
         self.check.is_some()
     }
 
-    /// `actor` is the author of the results in the history.
+    /// Returns a runner if `--check` was given. Results are attributed to `actor` in the history.
     pub(super) fn runner(&self, actor: &str) -> Option<CheckRunner> {
         Some(CheckRunner {
             command: self.check.clone()?,
@@ -68,8 +70,10 @@ impl CheckRunner {
         self.run.is_some()
     }
 
-    /// Starts, stops or reports a check, as the newest state of the rollout requires. Does not wait
-    /// for the command. Returns true if a result was sent, so that `rollout` is out of date.
+    /// Starts, cancels or reports a check based on the rollout's latest state, without waiting for
+    /// the command.
+    ///
+    /// Returns `true` if a result was sent, in which case `rollout` is stale.
     pub(super) async fn advance(
         &mut self,
         admin: &AdminClient,
@@ -93,9 +97,8 @@ impl CheckRunner {
             run.result = Some((&mut run.task).await.map_err(std::io::Error::from)?);
         }
 
-        // Normally a result is reported only while the rollout waits for it. But a failure is
-        // reported even if a person has continued the rollout since, so that the release is still
-        // rolled back.
+        // Results are normally only reported while the rollout is waiting for them. A failure must
+        // still roll back the release even if an operator has resumed the rollout in the meantime.
         let is_awaited = awaited == Some(run.step);
         let must_report = |result: &&CheckResult| {
             is_awaited || (matches!(result.outcome, Outcome::Failed(_)) && !has_ended(rollout))
@@ -119,7 +122,7 @@ impl CheckRunner {
 
 fn no_checks_error(rollout: &Rollout) -> CliError {
     let message = format!(
-        "rollout {} was started without --check, so it does not pause for checks. It is unchanged",
+        "rollout {} was started without --check and does not pause for checks; nothing was changed",
         rollout.id
     );
     let release = release(rollout);
@@ -127,7 +130,7 @@ fn no_checks_error(rollout: &Rollout) -> CliError {
         .hint(format!(
             "to wait without checks: trimtab rollout wait {release}"
         ))
-        .hint(format!("to go back: trimtab rollout abort {release}"))
+        .hint(format!("to roll back: trimtab rollout abort {release}"))
 }
 
 // === impl Run ===
@@ -143,7 +146,7 @@ impl Run {
             .map(|share| share.to_string())
             .unwrap_or_default();
         let name = format!("the check at {share}");
-        progress.line(&format!("{name} begins"))?;
+        progress.line(&format!("running {name}"))?;
 
         let task = AbortOnDropHandle::new(tokio::spawn(shell::run(
             command.to_owned(),
@@ -157,7 +160,8 @@ impl Run {
         })
     }
 
-    /// Resumes, pauses or aborts the rollout. Returns false if this must be tried again.
+    /// Resumes, pauses or aborts the rollout based on `result`. Returns `false` if a retry is
+    /// needed.
     async fn report(
         &self,
         result: &CheckResult,
@@ -190,14 +194,14 @@ impl Run {
 
         let rejection = match admin.update_rollout(&request, &options).await {
             Ok(_) => return Ok(true),
-            // The control has no ready instance. A person must decide.
+            // The control has no ready instances, so an operator has to decide what to do.
             Err(error @ Error::NotReady(_)) => error,
             Err(Error::Conflict(_)) => return Ok(false),
             Err(error) if error.is_transient() => return Ok(false),
             Err(error) => error,
         };
 
-        // If the rollout has ended in the meantime, the refusal no longer matters.
+        // The rejection is irrelevant if the rollout has ended in the meantime.
         let current = admin.rollout(&RolloutKey::Id(rollout.id)).await;
         if current.is_ok_and(|response| has_ended(response.rollout())) {
             return Ok(true);

@@ -1,4 +1,4 @@
-//! Confirms that a change of a rollout is in effect, and that callers use its weights.
+//! Confirms that a rollout update is still in effect and has reached the callers.
 
 use tokio::time::Instant;
 use trimtab_admin::rollout::RolloutKey;
@@ -9,8 +9,8 @@ use crate::error::{CliError, ErrorReason};
 use crate::output::rollout::{description, has_ended};
 use crate::{replaced, wait};
 
-/// Waits until all callers use the last weights of the rollout. `since` is the start of the time
-/// that the report shows.
+/// Waits for all callers to ack the rollout's latest weights. Reported times are relative to
+/// `since`.
 pub(super) async fn wait_for_callers(
     context: &Context,
     rollout: &Rollout,
@@ -24,26 +24,26 @@ pub(super) async fn wait_for_callers(
     wait::for_acks(context, &services, rollout.route_revision, since, check).await
 }
 
-/// Checks that no other change has undone the last move of the rollout. A later step of the same
-/// rollout does not count as undoing the move.
+/// Checks that the rollout's latest move hasn't been undone. Advancing to a later step doesn't
+/// count as undoing it.
 pub(super) async fn check_in_effect(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
     if has_ended(rollout) {
         return replaced::check_routes(context, &services(rollout), rollout.route_revision).await;
     }
 
     let admin = context.admin.clone().with_timeout(replaced::CHECK_TIMEOUT);
-    // If no replica answers, nothing shows that the step was undone, so the check passes.
+    // An unreachable registry is no evidence that the step was undone.
     let Ok(now) = admin.rollout(&RolloutKey::Id(rollout.id)).await else {
         return Ok(());
     };
     check_not_undone(now.rollout())
 }
 
-/// Fails if the rollout was rolled back or taken over after a change that continued it.
+/// Returns an error if the rollout has been rolled back or taken over.
 pub(super) fn check_not_undone(rollout: &Rollout) -> Result<(), CliError> {
     match rollout.state() {
         RolloutState::RolledBack | RolloutState::TakenOver => {
-            let message = format!("the change was made, and then: {}", description(rollout));
+            let message = format!("the change was applied, but the rollout has since ended: {}", description(rollout));
             Err(CliError::new(ErrorReason::Replaced, message))
         }
         _ => Ok(()),

@@ -1,4 +1,4 @@
-//! `--plan FILE`: reads the flags of a plan from a TOML file.
+//! `--plan FILE`: reads a rollout plan from a TOML file.
 
 use std::error::Error;
 use std::fs;
@@ -13,13 +13,13 @@ use crate::error::{CliError, ErrorReason};
 
 #[derive(Debug, Args)]
 pub(super) struct PlanFileArgs {
-    /// A TOML file with steps, times and signals. Its keys are the flags of the plan of `rollout
-    /// start`, with _ for -. A flag replaces the value of its key
+    /// TOML file of steps, durations and signals. Keys are the plan flags of `rollout start`, with
+    /// underscores instead of hyphens. Flags override the file
     #[arg(long = "plan", value_name = "FILE", help_heading = "Plan")]
     plan_file: Option<PathBuf>,
 }
 
-/// The file is parsed as flags, so both accept the same values.
+/// Parses the file's entries as flags, so that both accept the same values.
 #[derive(Debug, Parser)]
 #[command(no_binary_name = true, disable_help_flag = true)]
 struct Flags {
@@ -32,16 +32,16 @@ struct Flags {
 enum PlanError {
     #[error(transparent)]
     Toml(#[from] toml::de::Error),
-    #[error("unknown key `{key}`. The keys are {}", .keys.join(", "))]
+    #[error("unknown key `{key}`; expected one of {}", .keys.join(", "))]
     UnknownKey { key: String, keys: Vec<String> },
-    #[error("the value of `{key}` cannot be of the type {found}")]
+    #[error("invalid type for `{key}`: {found}")]
     WrongType { key: String, found: &'static str },
     #[error("{}", first_line(.0))]
     Value(#[from] clap::Error),
 }
 
 impl PlanFileArgs {
-    /// The plan of the file. Without a file, it has only defaults.
+    /// Reads the plan file, or returns the default plan if none was given.
     pub(super) fn read(&self) -> Result<Plan, CliError> {
         let Some(path) = &self.plan_file else {
             return Ok(Plan::default());
@@ -83,7 +83,7 @@ fn parse(text: &str) -> Result<Plan, PlanError> {
     Ok(Flags::try_parse_from(flags)?.plan.plan())
 }
 
-/// The first line of clap's error. The rest is command-line advice that doesn't apply to a file.
+/// Returns the first line of clap's error. The rest is usage advice that doesn't apply to a file.
 fn first_line(error: &clap::Error) -> String {
     let text = error.to_string();
     let first = text.lines().next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Shows what a rollout does while a command waits for it.
+//! Reports a rollout's progress while a command waits for it.
 
 use std::io::{self, IsTerminal};
 
@@ -12,17 +12,17 @@ use crate::output::live::LiveRegion;
 use crate::output::rollout::description;
 use crate::output::{Output, heartbeat};
 
-/// Prints a line to stderr for each change of step, state or cause. On a terminal it also keeps the
-/// screen of the rollout below these lines.
+/// Logs each change of step, state or cause to stderr. On a terminal, also draws a live status
+/// screen below the log.
 #[derive(Debug)]
 pub(super) struct Progress {
     output: Output,
     uses_tls: bool,
-    /// The screen that is redrawn in place. `None` without a terminal, and with JSON output.
+    /// The live status screen, or `None` for JSON or non-terminal output.
     live: Option<LiveRegion>,
     started: Instant,
     last: Option<Rollout>,
-    /// Why the registry does not answer. `None` while it does.
+    /// Why the registry is unavailable, if it is.
     outage: Option<String>,
 }
 
@@ -40,18 +40,18 @@ impl Progress {
         }
     }
 
-    /// The newest state that was shown.
+    /// Returns the most recently shown state.
     pub(super) fn last(&self) -> Option<&Rollout> {
         self.last.as_ref()
     }
 
-    /// Why the registry does not answer. `None` while it does.
+    /// Returns why the registry is unavailable, if it is.
     pub(super) fn outage(&self) -> Option<&str> {
         self.outage.as_deref()
     }
 
-    /// Shows a state. While a check runs, the screen is not drawn, because the check prints its own
-    /// output to the terminal.
+    /// Shows the rollout's latest state. The live screen is suspended while a check is writing to
+    /// the terminal.
     pub(super) fn show(
         &mut self,
         rollout: Rollout,
@@ -79,20 +79,19 @@ impl Progress {
         Ok(())
     }
 
-    /// Says once for each outage that the registry does not answer.
+    /// Warns that the registry is unavailable, once per outage.
     pub(super) fn show_outage(&mut self, cause: &str) -> Result<(), CliError> {
         heartbeat::set_status(cause);
         if self.outage.replace(cause.to_owned()).is_none() {
             self.erase()?;
             self.output.warn(&format!(
-                "{cause}. Without a quorum the rollout does not move, and is not rolled back. \
-                 Still waiting"
+                "{cause}; still waiting. The rollout can't advance or roll back without a quorum"
             ));
         }
         Ok(())
     }
 
-    /// Prints a line, with the minutes and seconds since the wait began.
+    /// Logs a line prefixed with the time since the wait began.
     pub(super) fn line(&mut self, text: &str) -> Result<(), CliError> {
         self.erase()?;
         let waited = self.started.elapsed().as_secs();

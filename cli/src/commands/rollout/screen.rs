@@ -1,4 +1,4 @@
-//! Shows one rollout on a terminal: its state, its steps, its evidence and the next commands.
+//! Renders a rollout's state, steps, canary analysis and suggested commands.
 
 use std::fmt::Write;
 
@@ -16,12 +16,12 @@ use self::analysis::Detail;
 
 pub(super) mod analysis;
 
-/// The maximum number of lines of a check that are shown. The JSON output has all lines that the
-/// rollout keeps.
+/// Maximum lines of `--check` output to show. JSON output includes everything the registry stored.
 const OUTPUT_LINES_MAX: usize = 10;
 
-/// Shows a rollout with the signals that decide. `uses_tls` says whether this command connects
-/// with TLS.
+/// Renders a rollout, with values only for failing and inconclusive signals.
+///
+/// `uses_tls` is whether this command connects over TLS, which affects how the author is shown.
 pub(super) fn text(rollout: &Rollout, uses_tls: bool) -> String {
     with_detail(rollout, uses_tls, Detail::Relevant)
 }
@@ -39,14 +39,14 @@ pub(super) fn with_detail(rollout: &Rollout, uses_tls: bool, detail: Detail) -> 
     text += &check_output(rollout);
 
     if rollout.can_step_back {
-        let when = "if the whole service gets worse within an hour, and before the teardown";
+        let when = "automatic if the whole service degrades within an hour and before teardown";
         text += &wrapped("step back:", PLAIN, when);
     }
     text + &safety(rollout) + &warnings(rollout) + &next_commands(rollout)
 }
 
-/// Shows the result of a change. After a dry run, the rollout is not really in the state that is
-/// shown, so no next commands are suggested.
+/// Renders the result of a change. Dry runs omit the suggested commands, since the state shown is
+/// hypothetical.
 pub(super) fn change_text(rollout: &Rollout, dry_run: bool, uses_tls: bool) -> String {
     if dry_run {
         wrapped("would be:", NOTICE, &description(rollout)) + &steps(rollout) + &warnings(rollout)
@@ -55,13 +55,13 @@ pub(super) fn change_text(rollout: &Rollout, dry_run: bool, uses_tls: bool) -> S
     }
 }
 
-/// Shows the last lines that the last `--check` has printed.
+/// Renders the tail of the latest `--check` output.
 fn check_output(rollout: &Rollout) -> String {
     if rollout.check_output.trim().is_empty() {
         return String::new();
     }
 
-    let mut text = format!("{DIM}the output of the last --check ends with:{DIM:#}\n");
+    let mut text = format!("{DIM}last lines of --check output:{DIM:#}\n");
     let lines: Vec<&str> = rollout.check_output.lines().collect();
     for line in &lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..] {
         let _ = writeln!(text, "  | {line}");
@@ -77,7 +77,7 @@ fn headline(rollout: &Rollout) -> String {
     wrapped(&label, style(rollout), &description(rollout))
 }
 
-/// Lists the shares of the plan, with the current one in brackets.
+/// Renders the plan's steps, with the current one in brackets.
 fn steps(rollout: &Rollout) -> String {
     if is_bake(rollout) {
         return String::new();
@@ -101,7 +101,7 @@ fn steps(rollout: &Rollout) -> String {
     wrapped("steps:", DIM, &text)
 }
 
-/// Says how near a rollback is and whether it is possible, or when the controls are torn down.
+/// Renders the scheduled teardown if there is one, or else how close and how safe a rollback is.
 fn safety(rollout: &Rollout) -> String {
     if let Some(left) = rollout.teardown_in() {
         let when = if left.is_zero() {
@@ -116,9 +116,8 @@ fn safety(rollout: &Rollout) -> String {
         return String::new();
     }
 
-    // The evidence comes only from the counts of failures, so it can be low while a signal that
-    // compares means is worse. The two would seem to contradict each other, so the evidence is left
-    // out if any signal is worse.
+    // The evidence only reflects error counts, so it can be low while a signal that compares means
+    // is failing. Hide it when any signal fails, to avoid an apparent contradiction.
     let has_failed_signal = rollout
         .targets
         .iter()
@@ -137,11 +136,11 @@ fn safety(rollout: &Rollout) -> String {
     wrapped("evidence:", PLAIN, &evidence(rollout)) + &rollback_line(rollout)
 }
 
-/// Says whether the controls can take all calls back.
+/// Describes whether the controls can safely take back all traffic.
 fn rollback_line(rollout: &Rollout) -> String {
     let too_small = controls(rollout, |target| !target.can_roll_back);
     if !too_small.is_empty() {
-        let message = format!("{too_small} cannot take all calls: too few instances are ready");
+        let message = format!("{too_small} cannot handle all traffic: too few ready instances");
         return wrapped("rollback:", NOTICE, &message);
     }
 
@@ -154,11 +153,11 @@ fn rollback_line(rollout: &Rollout) -> String {
         return wrapped(
             "rollback:",
             NOTICE,
-            "it may do harm, because the control is worse",
+            "may be harmful, because the control is worse than the canary",
         );
     }
 
-    let message = format!("{} can take all calls", controls(rollout, |_| true));
+    let message = format!("{} can handle all traffic", controls(rollout, |_| true));
     wrapped("rollback:", PLAIN, &message)
 }
 
@@ -166,18 +165,18 @@ fn evidence(rollout: &Rollout) -> String {
     let mut analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
     let has_requests = analyses.any(|analysis| analysis.canary_requests > 0);
     let result = if rollout.plan().report_only {
-        "holds it, because of --report-only"
+        "hold (--report-only)"
     } else {
-        "rolls it back"
+        "roll back"
     };
     match rollout.evidence_percent {
-        // "0%" would read like a good result.
-        0 if !has_requests => "unknown: no call to the release was judged in this step".to_owned(),
-        percent => format!("{percent}% of a proof that the release fails more. A proof {result}"),
+        // Without any traffic, "0%" would be mistaken for a good result.
+        0 if !has_requests => "unknown: no canary requests have been analyzed in this step".to_owned(),
+        percent => format!("{percent}% of what is needed to confirm a higher error rate and {result}"),
     }
 }
 
-/// Names the controls of the selected targets: "v41", or "v16 of cart, v41 of catalog".
+/// Lists the selected targets' controls, such as "v41" or "v16 of cart, v41 of catalog".
 fn controls(rollout: &Rollout, select: impl Fn(&&RolloutTarget) -> bool) -> String {
     let name = |target: &RolloutTarget| {
         let controls = target.controls.join(" + ");
@@ -211,15 +210,15 @@ fn next_commands(rollout: &Rollout) -> String {
     text
 }
 
-/// The commands that make sense in this state, each with its purpose.
+/// Returns `(command, purpose)` suggestions for the rollout's current state.
 fn suggestions(rollout: &Rollout) -> Vec<(String, &'static str)> {
     let service = service(rollout);
     let release = release(rollout);
     let suggest = |verb: &str, purpose| (format!("rollout {verb} {release}"), purpose);
     let abort = if rollout.targets.iter().all(|target| target.can_roll_back) {
-        suggest("abort", "to go back")
+        suggest("abort", "to roll back")
     } else {
-        suggest("abort", "to go back, after scaling up")
+        suggest("abort", "to roll back, after scaling up")
     };
 
     match rollout.state() {
@@ -235,10 +234,10 @@ fn suggestions(rollout: &Rollout) -> Vec<(String, &'static str)> {
         RolloutState::Paused if awaited_step(rollout).is_some() => {
             let check = format!("rollout wait {release} --check COMMAND");
             let resume = suggest("resume", "to skip this check");
-            vec![(check, "if its job has ended"), resume, abort]
+            vec![(check, "if the deploy job has exited"), resume, abort]
         }
         RolloutState::Paused => vec![suggest("resume", "to continue"), abort],
-        RolloutState::Held => vec![suggest("promote", "to make the next step anyway"), abort],
+        RolloutState::Held => vec![suggest("promote", "to advance anyway"), abort],
         RolloutState::Completed if rollout.targets.iter().all(|target| target.can_roll_back) => {
             let mut commands = teardowns(rollout);
             commands.push(abort);
@@ -247,13 +246,13 @@ fn suggestions(rollout: &Rollout) -> Vec<(String, &'static str)> {
         RolloutState::Completed => Vec::new(),
         RolloutState::RolledBack => {
             let retry = format!("rollout start {} --retry", canaries(rollout));
-            vec![(retry, "to try again. Add your other flags")]
+            vec![(retry, "to try again (add your original flags)")]
         }
         RolloutState::TakenOver => vec![(format!("history {service}"), "to see the change")],
     }
 }
 
-/// The teardown of each control, unless the rollout does that itself.
+/// Suggests a teardown for each control, unless the rollout tears them down automatically.
 fn teardowns(rollout: &Rollout) -> Vec<(String, &'static str)> {
     if rollout.plan().teardown_after.is_some() {
         return Vec::new();
@@ -287,26 +286,26 @@ mod tests {
 catalog: v42 at 25%, next 50% in 18 s
 rollout 8790: started 3 min ago by anna: release 42
 steps: 1% 5% [25%] 50% 90% 100%
-passes: error-rate, latency
-not judged: service
-evidence: 0% of a proof that the release fails more. A proof rolls it back
-rollback: v41 can take all calls
+pass: error-rate, latency
+skipped: service
+evidence: 0% of what is needed to confirm a higher error rate and roll back
+rollback: v41 can handle all traffic
   trimtab rollout pause catalog v42  to stay at this step
-  trimtab rollout abort catalog v42  to go back
+  trimtab rollout abort catalog v42  to roll back
 "
         );
     }
 
     #[test]
-    fn all_signals_have_their_values_and_the_service_has_its_own_columns() {
+    fn full_detail_shows_all_values_and_a_separate_service_table() {
         let shown = with_detail(&rollout(), false, Detail::All);
         let tables = "\
-SIGNAL      ANSWER  AT 25%          v42    v41  THRESHOLD
-error-rate  passes  failed calls  0.12%  0.09%      0.20%
-latency     passes  mean          21 ms  20 ms      40 ms
-                    p95           58 ms  54 ms      81 ms
-SIGNAL   ANSWER      AT 25%  ALL CALLS  BASELINE  THRESHOLD
-service  not judged
+SIGNAL      VERDICT  AT 25%        v42    v41  THRESHOLD
+error-rate  pass     error rate  0.12%  0.09%      0.20%
+latency     pass     mean        21 ms  20 ms      40 ms
+                     p95         58 ms  54 ms      81 ms
+SIGNAL   VERDICT  AT 25%  ALL REQUESTS  BASELINE  THRESHOLD
+service  skipped
 service: there is no baseline
 ";
         let shown = anstream::adapter::strip_str(&shown).to_string();
@@ -319,7 +318,7 @@ service: there is no baseline
         waiting.message = "v42 is slow".into();
         let shown = plain(&waiting);
         assert!(
-            shown.starts_with("catalog: v42 waits at 25%: v42 is slow\n"),
+            shown.starts_with("catalog: v42 waiting at 25%: v42 is slow\n"),
             "{shown}"
         );
     }
@@ -334,15 +333,15 @@ service: there is no baseline
         let headline = "catalog: v42 HELD at 25%: p50 is 31 ms, v41 20 ms\n";
         assert!(shown.starts_with(headline), "{shown}");
         let end = "\
-rollback: v41 cannot take all calls: too few instances are ready
-  trimtab rollout promote catalog v42  to make the next step anyway
-  trimtab rollout abort catalog v42    to go back, after scaling up
+rollback: v41 cannot handle all traffic: too few ready instances
+  trimtab rollout promote catalog v42  to advance anyway
+  trimtab rollout abort catalog v42    to roll back, after scaling up
 ";
         assert!(shown.ends_with(end), "{shown}");
     }
 
     #[test]
-    fn step_back_is_shown_as_one() {
+    fn headline_shows_step_back() {
         let mut rollout = rollout();
         (rollout.step, rollout.stepped_back_from_basis_points) = (Some(0), Some(5_000));
         let shown = plain(&rollout);

@@ -1,4 +1,4 @@
-//! `trimtab rollout start`: starts a rollout, or joins the one of the same canaries.
+//! `trimtab rollout start`: starts a rollout, or joins an existing one for the same canaries.
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ use crate::error::CliError;
 use crate::output::rollout::{has_ended, release};
 
 pub(super) const EXAMPLES: &str = "\
-The bake is the last step of at most 50%. It ends only with proof that the canary fails no more
-calls than tolerated, and is not too slow. After the last step the canary gets all calls.
---dry-run lists the signals by which the canary is compared with its control, with their thresholds.
+The last step at or below 50% is the bake, which continues until there is enough evidence that the
+canary's error rate and latency are within tolerance. After the final step, the canary receives all
+traffic. Use --dry-run to list the signals that will be analyzed and their thresholds.
 
-If the same canaries have a rollout already, the command joins it, and that rollout keeps its plan.
-So a job can be repeated. `trimtab rollout wait --help` describes the wait and its exit codes.
+Deploy jobs are safe to retry: if these canaries already have a rollout, the command joins it and
+leaves its plan unchanged. For exit codes, see `trimtab rollout wait --help`.
 
 Examples:
   trimtab rollout start catalog v42
@@ -32,10 +32,10 @@ Examples:
   trimtab rollout start catalog v42 --steps 10%,50% --bake 5m --pause-at 10%
   trimtab rollout start catalog v42 --threshold latency=1.5x --ignore 'success-rate:GET /old'
   trimtab rollout start catalog v42 --check ./smoke-test
-  trimtab rollout start catalog v43 --replace      roll back the rollout of v42, and try v43";
+  trimtab rollout start catalog v43 --replace      abort v42's rollout and try v43 instead";
 
 const WAIT_HELP: &str =
-    "Return when the rollout is shipped, rolled back, held or paused. This is the default";
+    "Wait until the rollout is completed, rolled back, held or paused. This is the default";
 
 #[derive(Debug, Args)]
 #[command(
@@ -43,16 +43,16 @@ const WAIT_HELP: &str =
     mut_arg("no_wait", |no_wait| no_wait.conflicts_with("check"))
 )]
 pub(super) struct StartArgs {
-    /// SERVICE GROUP, or SERVICE=GROUP for each of several services
+    /// A service and group, or one SERVICE=GROUP pair per service
     #[arg(required = true, value_name = "SERVICE GROUP | SERVICE=GROUP ...")]
     targets: Vec<String>,
 
-    /// Roll back a live rollout of these services with other groups or other flags, in the same
-    /// change
+    /// Atomically roll back and replace an active rollout of these services that has different
+    /// groups or flags
     #[arg(long)]
     replace: bool,
 
-    /// Deploy a release that was rolled back or already replaced
+    /// Allow a release that was rolled back or already replaced
     #[arg(long)]
     retry: bool,
 
@@ -65,7 +65,7 @@ pub(super) struct StartArgs {
     #[command(flatten)]
     plan: PlanArgs,
 
-    /// Time limit of --check for one step. After it, the rollout is paused [default: 5m]
+    /// Per-step timeout for --check. The rollout pauses if it expires [default: 5m]
     #[arg(long, value_name = "DURATION", value_parser = positive_duration, requires = "check", help_heading = "Plan")]
     check_timeout: Option<Duration>,
 
@@ -123,12 +123,12 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
     } else if !has_ended(rollout) {
         let release = release(rollout);
         output.note(&format!(
-            "to wait for its end: trimtab rollout wait {release}"
+            "to wait for the outcome: trimtab rollout wait {release}"
         ));
     }
 
-    // A repeated request gets the current state of the rollout, which may have been rolled back
-    // since the first request.
+    // A retried request returns the rollout's current state, and the rollout may have been rolled
+    // back since the first attempt.
     confirmation::check_not_undone(rollout)
 }
 
@@ -136,7 +136,7 @@ fn joined_note(rollout: &Rollout) -> String {
     let advice = if has_ended(rollout) {
         ""
     } else {
-        ". To start again with other flags, add --replace"
+        ". To restart it with different flags, add --replace"
     };
     format!(
         "joined rollout {}, which keeps its plan{advice}",

@@ -1,4 +1,4 @@
-//! `trimtab rollout status`: shows the newest rollout of a service, or lists rollouts.
+//! `trimtab rollout status`: shows a service's latest rollout, or lists rollouts.
 
 use clap::Args;
 use serde::Serialize;
@@ -16,28 +16,27 @@ use crate::output::rollout::{canaries, has_ended, state, style};
 use crate::output::table::{BAD, Cell, Table, wrapped};
 use crate::refresh;
 
-const STALE: &str = "the replica that answered has no leader, so this may be old. Without a \
-                     quorum no rollout moves, and none is rolled back";
+const STALE: &str = "this data may be stale because the responding replica has no leader. Rollouts can't advance \
+     or roll back without a quorum";
 
 #[derive(Debug, Args)]
 pub(super) struct StatusArgs {
-    /// The service [default: list the live rollouts, and the last 10 that ended]
+    /// Service name [default: list all active rollouts and the last 10 finished ones]
     service: Option<String>,
 
-    /// List the live rollout of the service, and its last 10 that ended
+    /// List the service's active rollout and its last 10 finished ones
     #[arg(long)]
     list: bool,
 
-    /// Show the values of all signals, also of those that pass or are not judged
+    /// Show values for all signals, including those that passed or were skipped
     #[arg(long)]
     all_signals: bool,
 
-    /// Repeat every second, until Ctrl-C
+    /// Refresh every second until Ctrl-C
     #[arg(long)]
     watch: bool,
 }
 
-/// The data that is shown.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 enum StatusReport {
@@ -87,7 +86,7 @@ impl StatusReport {
     }
 }
 
-/// Lists the live rollouts first.
+/// Renders a table of rollouts, with the active ones first.
 fn list_text(rollouts: &[Rollout]) -> String {
     if rollouts.is_empty() {
         return "no rollouts. To start one: trimtab rollout start SERVICE GROUP\n".to_owned();

@@ -15,10 +15,10 @@ use crate::error::CliError;
 
 #[derive(Debug, Args)]
 pub(super) struct UpdateArgs {
-    /// A service of the rollout
+    /// Any service in the rollout
     service: String,
 
-    /// The release that is meant. Nothing changes if it is not the canary
+    /// Expected canary. Nothing changes if the rollout is for a different group
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     group: Option<String>,
 
@@ -37,12 +37,12 @@ pub(super) struct TrafficUpdateArgs {
     #[command(flatten)]
     waiting: WaitingArgs,
 
-    /// Move the calls even if the groups that get them have too few ready instances
+    /// Shift traffic even if the receiving groups have too few ready instances
     #[arg(long)]
     force: bool,
 }
 
-/// Pauses or resumes. No weights change, so there are no callers to wait for.
+/// Pauses or resumes a rollout. Weights don't change, so there are no acks to wait for.
 pub(super) async fn set_state(
     args: &UpdateArgs,
     action: RolloutAction,
@@ -53,7 +53,7 @@ pub(super) async fn set_state(
     Ok(())
 }
 
-/// Promotes or aborts.
+/// Promotes or aborts a rollout, then waits for acks if requested.
 pub(super) async fn shift_traffic(
     args: &TrafficUpdateArgs,
     action: RolloutAction,
@@ -72,7 +72,7 @@ pub(super) async fn shift_traffic(
     }
 }
 
-/// Sends the request, and prints the result.
+/// Submits the update and prints the result.
 async fn send(
     args: &UpdateArgs,
     action: RolloutAction,
@@ -103,8 +103,8 @@ async fn send(
     if response.dry_run {
         output.note(change::DRY_RUN);
     } else if action != RolloutAction::Abort {
-        // A repeated request gets the current state of the rollout, which may have been rolled back
-        // since the first request.
+        // A retried request returns the rollout's current state, and the rollout may have been
+        // rolled back since the first attempt.
         confirmation::check_not_undone(response.rollout())?;
     }
     Ok(response)

@@ -1,4 +1,4 @@
-//! `trimtab rollout wait`: follows a rollout until it is shipped, rolled back, held or paused.
+//! `trimtab rollout wait`: follows a rollout until it is completed, rolled back, held or paused.
 
 use std::future::pending;
 use std::time::Duration;
@@ -24,32 +24,31 @@ use crate::output::rollout::{
 };
 use crate::signals::shutdown_requested;
 
-/// The interval between requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-const NO_LEADER: &str = "the replicas that answer have no leader";
+const NO_LEADER: &str = "the reachable replicas have no leader";
 
 pub(super) const EXAMPLES: &str = "\
-Follows the newest rollout of the service, also while the registry has no leader or restarts. There
-is no time limit without --timeout. Ctrl-C and --timeout end only the wait: the rollout goes on.
+Follows the service's latest rollout, continuing through leader elections and registry restarts.
+There is no timeout by default. Ctrl-C and --timeout only stop the wait, not the rollout.
 
 Exit codes:
-  0  shipped, and all callers use the new release
-  1  GROUP is not the latest rollout's canary, or it shipped but the route has since been replaced
-  4  shipped, but not every caller acknowledged it within 30 seconds
-  5  not shipped: rolled back, or taken over by another change
-  6  not finished: held, paused, or the wait was ended. A pause for --check does not end the wait
+  0  completed, and all callers use the new release
+  1  GROUP is not the latest rollout's canary, or the route was replaced after it completed
+  4  completed, but not every caller acknowledged it within 30 seconds
+  5  rolled back, or taken over by another change
+  6  held, paused (except for --check), interrupted or timed out
 
 Examples:
   trimtab rollout wait catalog v42 --timeout 45m
-  trimtab rollout wait catalog v42 --check ./smoke-test    take over the checks of a job that ended";
+  trimtab rollout wait catalog v42 --check ./smoke-test    take over checks from a job that exited";
 
 #[derive(Debug, Args)]
 pub(super) struct WaitArgs {
-    /// A service of the rollout
+    /// Any service in the rollout
     service: String,
 
-    /// The release that is meant. The command fails if it is not the canary
+    /// Expected canary. The command fails if the rollout is for a different group
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     group: Option<String>,
 
@@ -57,7 +56,7 @@ pub(super) struct WaitArgs {
     check: CheckArgs,
 }
 
-/// The result in JSON. The other rollout commands have the same field.
+/// JSON result, with the same `rollout` field as the other rollout commands.
 #[derive(Debug, Serialize)]
 struct WaitReport<'a> {
     rollout: &'a Rollout,
@@ -81,8 +80,8 @@ pub(super) async fn for_started(
     rollout: &Rollout,
     check: Option<CheckRunner>,
 ) -> Result<(), CliError> {
-    // Without a terminal, the screen with the warnings appears only when the rollout has ended.
-    // That is too late to act on them, so they are printed now.
+    // Without a terminal, the status screen isn't printed until the end. Print its warnings now,
+    // while there's still time to act on them.
     if !context.output.is_interactive() {
         for warning in &rollout.warnings {
             context.output.warn(warning);
@@ -93,8 +92,9 @@ pub(super) async fn for_started(
     finish(context, &outcome).await
 }
 
-/// Follows a bake that must pass before this command can start its own. Prints no result if it
-/// passes, so that stdout contains only one.
+/// Follows a bake that must pass before this command can start its own.
+///
+/// Prints no result on success, so that stdout only contains the final bake's result.
 pub(super) async fn for_earlier_bake(context: &Context, bake: &Rollout) -> Result<(), CliError> {
     let outcome = for_outcome(context, RolloutKey::Id(bake.id), None, None).await?;
     if matches!(
@@ -104,7 +104,7 @@ pub(super) async fn for_earlier_bake(context: &Context, bake: &Rollout) -> Resul
         return Ok(());
     }
 
-    let hint = "that bake has other options. To start over with these, use --replace";
+    let hint = "the running bake has different options; use --replace to restart it with yours";
     finish(context, &outcome)
         .await
         .map_err(|error| match error.reason() {
@@ -125,12 +125,12 @@ async fn for_outcome(
     let interrupted = shutdown_requested()?;
 
     let ended = tokio::select! {
-        // A signal such as Ctrl-C also ends the command of `--check`. The signal is polled first,
-        // because otherwise the check would count as failed and abort the rollout.
+        // A signal may also kill the `--check` command. Poll for signals first, so that an
+        // interrupted check isn't treated as a failure that aborts the rollout.
         biased;
         () = interrupted => Err("interrupted".to_owned()),
         result = follow(&admin, key, group, check, &mut progress) => Ok(result),
-        limit = wait_for_timeout(context) => Err(format!("no answer within {}", format_seconds(limit))),
+        limit = wait_for_timeout(context) => Err(format!("timed out after {}", format_seconds(limit))),
     };
     progress.erase()?;
 
@@ -140,7 +140,7 @@ async fn for_outcome(
     }
 }
 
-/// Resolves when `--timeout` is over, with its value.
+/// Resolves with the value of `--timeout` once it expires. Never resolves if the flag is unset.
 async fn wait_for_timeout(context: &Context) -> Duration {
     let Some(limit) = context.timeout() else {
         return pending().await;
@@ -149,7 +149,7 @@ async fn wait_for_timeout(context: &Context) -> Duration {
     limit
 }
 
-/// Returns the rollout when it has ended, or waits for a person.
+/// Polls the rollout and runs its checks until it ends or needs an operator.
 async fn follow(
     admin: &AdminClient,
     mut key: RolloutKey,
@@ -159,14 +159,14 @@ async fn follow(
 ) -> Result<Rollout, CliError> {
     loop {
         match admin.rollout(&key).await {
-            // A replica without a leader may have an old state, which must not become the result.
+            // A leaderless replica may be stale, so its response must not decide the outcome.
             Ok(response) if response.possibly_stale => progress.show_outage(NO_LEADER)?,
             Ok(response) => {
                 let rollout = response.rollout.unwrap_or_default();
                 if let RolloutKey::Service(service) = &key {
                     check_release(&rollout, service, group)?;
                 }
-                // From now on, ask by id. A request by service could return a newer rollout.
+                // Pin the ID, since looking up by service could later return a newer rollout.
                 key = RolloutKey::Id(rollout.id);
 
                 let is_stale = match &mut check {
@@ -187,11 +187,10 @@ async fn follow(
     }
 }
 
-/// Checks that the newest rollout of a service is the one that is meant.
+/// Checks that the service's latest rollout is the one that the user asked for.
 fn check_release(rollout: &Rollout, service: &str, group: Option<&str>) -> Result<(), CliError> {
     let hint = format!("to list the rollouts: trimtab rollout status {service} --list");
-    // A bake is refused: if it passed, the exit code 0 would wrongly say that the release has
-    // shipped.
+    // Reject bakes, because exit code 0 for a passing bake would imply a completed rollout.
     if is_bake(rollout) {
         let message = format!("service {service} has had a bake since its last rollout");
         return Err(CliError::new(ErrorReason::Rejected, message).hint(hint));
@@ -209,12 +208,11 @@ fn check_release(rollout: &Rollout, service: &str, group: Option<&str>) -> Resul
         return Ok(());
     }
     let message =
-        format!("the canary of the newest rollout of service {service} is {canary}, not {group}");
+        format!("the latest rollout of {service} is for {canary}, not {group}");
     Err(CliError::new(ErrorReason::Rejected, message).hint(hint))
 }
 
-/// Whether the wait is over: the rollout has ended or needs a person. A pause for a check does not
-/// end the wait.
+/// Returns whether the rollout has ended or needs an operator. Pausing for a check doesn't count.
 fn has_outcome(rollout: &Rollout) -> bool {
     match rollout.state() {
         RolloutState::Held => true,
@@ -223,61 +221,62 @@ fn has_outcome(rollout: &Rollout) -> bool {
     }
 }
 
-/// Prints the answer, and waits for the callers if the rollout has ended by its own move.
+/// Prints the outcome and maps it to an exit code. Also waits for acks if the rollout completed or
+/// was rolled back.
 async fn finish(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
     let print_result = print(context, rollout);
     let context = context.for_next_change();
     let confirm = async || confirmation::wait_for_callers(&context, rollout, Instant::now()).await;
 
-    // The error of a closed stdout has the exit code 0. So `print_result` is returned only if the
-    // rollout has succeeded, or a failed rollout would look like a success.
+    // A broken pipe exits with code 0, so only propagate `print_result` on success, where it can't
+    // mask a failed rollout.
     let (exit, outcome) = match rollout.state() {
         RolloutState::Completed => return confirm().await.and(print_result),
         RolloutState::RolledBack => {
             if let Err(unconfirmed) = confirm().await {
                 context.output.warn(unconfirmed.message());
             }
-            (ErrorReason::RolledBack, "not shipped")
+            (ErrorReason::RolledBack, "not completed")
         }
-        RolloutState::TakenOver => (ErrorReason::RolledBack, "not shipped"),
+        RolloutState::TakenOver => (ErrorReason::RolledBack, "not completed"),
         RolloutState::Passed | RolloutState::NotAnalyzed => return print_result,
-        _ => (ErrorReason::Held, "not finished"),
+        _ => (ErrorReason::Held, "needs attention"),
     };
     let message = format!("{outcome}: {}", summary(rollout));
     Err(CliError::new(exit, message))
 }
 
-/// Prints the last known state of a rollout that has no answer yet.
+/// Prints the last known state and builds the error for an interrupted or timed-out wait.
 fn abandoned_error(context: &Context, reason: &str, progress: &Progress) -> CliError {
     let outage = progress.outage();
     let Some(rollout) = progress.last() else {
-        let cause = outage.unwrap_or("no replica has answered");
-        let message = format!("{reason}, and the state of the rollout is unknown: {cause}");
+        let cause = outage.unwrap_or("no replica responded");
+        let message = format!("{reason}; the rollout's state is unknown: {cause}");
         return CliError::new(ErrorReason::Held, message);
     };
 
-    // An error is ignored, because a closed stdout would end the command with the exit code 0.
+    // Ignore print errors, since a broken pipe would turn this failure into exit code 0.
     let _ = print(context, rollout);
     let message = match outage {
         None => format!(
-            "{reason}; the {} goes on: {}",
+            "{reason}; the {} is still running: {}",
             noun(rollout),
             description(rollout)
         ),
-        Some(outage) => format!("{reason}; the state that is shown may be old: {outage}"),
+        Some(outage) => format!("{reason}; the state shown may be stale: {outage}"),
     };
 
     let release = release(rollout);
     let wait = if is_bake(rollout) {
-        "repeat this command".to_owned()
+        "rerun this command".to_owned()
     } else if rollout.plan().pause_for_checks {
         format!("trimtab rollout wait {release} --check COMMAND")
     } else {
         format!("trimtab rollout wait {release}")
     };
     CliError::new(ErrorReason::Held, message)
-        .hint(format!("to wait again: {wait}"))
-        .hint(format!("to go back: trimtab rollout abort {release}"))
+        .hint(format!("to keep waiting: {wait}"))
+        .hint(format!("to roll back: trimtab rollout abort {release}"))
 }
 
 fn print(context: &Context, rollout: &Rollout) -> Result<(), CliError> {

@@ -1,12 +1,11 @@
-//! The address that callers connect to, created from flags. Does no I/O.
+//! Parses and validates the address advertised to callers. Performs no I/O.
 
 use std::fmt;
 use std::net::IpAddr;
 
-/// A host and a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Address {
-    /// A name or an IP address. An IPv6 address has no brackets.
+    /// Hostname or IP address. IPv6 addresses are stored without brackets.
     host: String,
     port: u16,
 }
@@ -14,21 +13,21 @@ pub(crate) struct Address {
 /// Why callers couldn't connect to an address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AddressError {
-    #[error("callers cannot connect to port 0; give 1 to 65535")]
+    #[error("callers cannot connect to port 0; use a port from 1 to 65535")]
     ZeroPort,
-    #[error("{host:?} is not an IP address and not a host name")]
+    #[error("{host:?} is not a valid IP address or hostname")]
     InvalidHost { host: String },
-    #[error("callers cannot connect to {host}; give the address of this machine")]
+    #[error("callers cannot connect to {host}; use this machine's address")]
     Unspecified { host: String },
     #[error("--address {text:?} is not HOST:PORT")]
     Syntax { text: String },
 }
 
 impl Address {
-    /// Creates an address.
+    /// Creates an address from a host and port.
     ///
     /// # Errors
-    /// The host or the port is not valid.
+    /// Fails if the port is 0, or if the host is malformed or a wildcard such as `0.0.0.0`.
     pub(crate) fn new(host: &str, port: u16) -> Result<Self, AddressError> {
         let bare = host
             .strip_prefix('[')
@@ -56,10 +55,10 @@ impl Address {
         Ok(Self { host, port })
     }
 
-    /// Reads `HOST:PORT`.
+    /// Parses `HOST:PORT`.
     ///
     /// # Errors
-    /// The text is not valid. The message has the reason.
+    /// Fails if `text` is malformed or [`Address::new`] rejects it.
     pub(crate) fn parse(text: &str) -> Result<Self, AddressError> {
         if let Some((host, port)) = text.rsplit_once(':')
             && let Ok(port) = port.parse::<u16>()
@@ -76,8 +75,8 @@ impl Address {
         self.port
     }
 
-    /// Returns a warning if the address is probably a mistake: a loopback address, while the
-    /// registry is on another machine.
+    /// Returns a warning if this is a loopback address but the registry is remote, which is usually
+    /// a mistake.
     pub(crate) fn warning(&self, endpoints: &str) -> Option<String> {
         let is_local = |host: &str| {
             let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -92,7 +91,8 @@ impl Address {
         }
 
         Some(format!(
-            "callers on other machines cannot reach {self}: set --host or --address to an address that they can reach"
+            "callers on other machines cannot reach {self}; set --host or --address to a \
+             routable address"
         ))
     }
 }
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_put_together_and_taken_apart() {
+    fn addresses_are_parsed_and_formatted() {
         let new = |host, port| Address::new(host, port).map(|address| address.to_string());
         assert_eq!(new("10.0.0.7", 80).as_deref(), Ok("10.0.0.7:80"));
         assert_eq!(new("::1", 80).as_deref(), Ok("[::1]:80"));
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_in_a_registry_elsewhere_is_warned_of() {
+    fn warns_about_loopback_address_with_remote_registry() {
         let local = Address::new("127.0.0.1", 80).unwrap();
         assert_eq!(local.warning("127.0.0.1:7070"), None);
         assert_eq!(local.warning("http://[::1]:7070,10.0.0.1:7070"), None);

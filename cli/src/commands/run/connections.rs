@@ -1,10 +1,10 @@
-//! Counts the open connections to the program, from the socket tables of Linux.
+//! Counts open connections to the child using Linux's `/proc/net` socket tables.
 //!
-//! Each call in flight has a connection, whatever its protocol and its caller. So no connection
-//! means no call.
+//! Every in-flight request needs a connection, regardless of protocol or caller, so a count of zero
+//! means that the child is idle.
 //!
-//! A table is not a snapshot: the kernel writes it page by page. While other sockets open and
-//! close, it often repeats a line, and rarely omits one.
+//! Reads aren't atomic, because the kernel generates the tables a page at a time. When sockets open
+//! and close concurrently, lines are often duplicated and occasionally missed.
 
 use std::collections::HashSet;
 use std::io;
@@ -19,55 +19,55 @@ const IPV6_TABLE: &str = "/proc/net/tcp6";
 const ESTABLISHED: &str = "01";
 const LISTEN: &str = "0A";
 
-/// The states in which the program may still have to answer: ESTABLISHED, SYN_RECV, FIN_WAIT1 and
+/// TCP states in which the child may still owe a response: ESTABLISHED, SYN_RECV, FIN_WAIT1 and
 /// CLOSE_WAIT.
 const OPEN: [&str; 4] = [ESTABLISHED, "03", "04", "08"];
 
-/// A socket, with its local address.
+/// A socket table entry. `ip` and `port` are the local address.
 #[derive(Debug)]
 struct Socket<'a> {
     ip: IpAddr,
     port: u16,
     peer: SocketAddr,
     state: &'a str,
-    /// The id of the user that has opened the socket.
+    /// UID of the socket's owner.
     owner: Option<u32>,
 }
 
-/// Why the program's connections can't be counted.
+/// Why the child's connections can't be counted.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CountError {
     #[error("{IPV4_TABLE}: {0}")]
     Read(#[source] io::Error),
-    #[error("no process listens on port {port} in this network namespace")]
+    #[error("nothing is listening on port {port} in this network namespace")]
     NoListener { port: u16 },
 }
 
-/// Returns the number of open connections to `port`. `address` is the address of the instance.
+/// Returns the number of open connections to `port` on the instance's `address`.
 ///
 /// # Errors
-/// The reason why the connections cannot be seen.
+/// Fails if the socket table is unreadable, or if the port has no listener or connections in this
+/// network namespace.
 pub(crate) async fn count(address: &str, port: u16) -> Result<usize, CountError> {
     let found = lookup_host(address).await.into_iter().flatten();
     let ips: Vec<IpAddr> = found.map(|address| address.ip()).collect();
 
     let mut open = count_in(&read_tables().await?, &ips, port);
-    // A count of zero stops the program, and the kernel may have omitted the line of an open
-    // connection. So zero is confirmed by a second reading.
+    // A count of zero stops the child, so read again in case the kernel skipped a line.
     if open == Some(0) {
         open = count_in(&read_tables().await?, &ips, port);
     }
     open.ok_or(CountError::NoListener { port })
 }
 
-/// Returns the id of the user that has opened the connection from `client` to `server`. `None` if
-/// there is no such connection.
+/// Returns the UID that owns the connection from `client` to `server`, if there is one.
 pub(crate) async fn owner(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     let tables = read_tables().await.ok()?;
     owner_in(&tables, client, server)
 }
 
-/// Both addresses must match, because connections to different servers can share a local port.
+/// Looks up a connection's owner by both addresses, since connections to different servers can
+/// share a local port.
 fn owner_in(tables: &str, client: SocketAddr, server: SocketAddr) -> Option<u32> {
     let mut sockets = tables.lines().filter_map(Socket::parse);
     let connection = sockets.find(|socket| {
@@ -93,9 +93,8 @@ fn count_in(tables: &str, ips: &[IpAddr], port: u16) -> Option<usize> {
         .filter(|socket| socket.port == port)
         .collect();
 
-    // Other programs can have the same port at other IP addresses, so only the sockets at the
-    // program's address should count. But with NAT or a wildcard listener, no socket listens at
-    // that address, and then all sockets with the port count.
+    // Other processes may use the same port on other IPs, so only count sockets on the child's IP.
+    // If nothing listens on that IP (NAT or a wildcard listener), count every socket on the port.
     let has_child_ip = |socket: &Socket<'_>| ips.contains(&socket.ip);
     let is_listening = |socket: &Socket<'_>| socket.state == LISTEN;
     if sockets
@@ -105,7 +104,7 @@ fn count_in(tables: &str, ips: &[IpAddr], port: u16) -> Option<usize> {
         sockets.retain(has_child_ip);
     }
 
-    // A set counts a repeated line only once.
+    // Deduplicate, since the kernel can repeat lines.
     let connections: HashSet<_> = sockets
         .iter()
         .filter(|socket| OPEN.contains(&socket.state))
@@ -116,7 +115,7 @@ fn count_in(tables: &str, ips: &[IpAddr], port: u16) -> Option<usize> {
 }
 
 impl<'a> Socket<'a> {
-    /// Reads a line such as `0: 0100007F:1F90 00000000:0000 0A ...`.
+    /// Parses a line such as `0: 0100007F:1F90 00000000:0000 0A ...`.
     fn parse(line: &'a str) -> Option<Self> {
         let mut fields = line.split_whitespace();
         let local = parse_address(fields.nth(1)?)?;
@@ -130,7 +129,7 @@ impl<'a> Socket<'a> {
     }
 }
 
-/// The kernel prints the IP address as words of 32 bits, in the byte order of the machine.
+/// Parses a hex `IP:PORT`, where the IP is printed as 32-bit words in native byte order.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let mut bytes = Vec::new();
@@ -171,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_of_another_user_from_the_same_port_is_not_mistaken() {
+    fn owner_lookup_ignores_other_connections_from_the_same_port() {
         let tables = "\
    0: 0100007F:0050 0100007F:9000 01 00000000:00000000 00:00000000 00000000  1000 0
    1: 0100007F:0051 0100007F:9000 04 00000000:00000000 00:00000000 00000000  1000 0

@@ -1,4 +1,4 @@
-//! The inputs and effects of the supervisor.
+//! The supervisor state machine's inputs and effects.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,10 +9,10 @@ use crate::commands::run::termination::{ChildExit, Rejection, Termination};
 /// The time since the supervisor started.
 pub(crate) type Elapsed = Duration;
 
-/// The settings from the flags.
+/// Timeouts and thresholds, taken from the command line.
 #[derive(Debug, Clone)]
 pub(crate) struct SupervisorConfig {
-    /// Whether the port accepted connections before the program started.
+    /// Whether the port was already accepting connections before the child started.
     pub(crate) is_port_open: bool,
     pub(crate) start_timeout: Duration,
     pub(crate) check_interval: Duration,
@@ -24,47 +24,46 @@ pub(crate) struct SupervisorConfig {
 
 #[derive(Debug, Clone)]
 pub(crate) enum Input {
-    /// The program runs with this process id.
+    /// The child was spawned with this PID.
     Started(u32),
     StartFailed(String),
-    /// A check ended.
+    /// A health check completed.
     Checked(Result<(), String>),
-    /// A check verified the certificate of the program. The value is the end of the certificate, if
-    /// it is due for renewal.
+    /// A health check verified the child's certificate. Carries the expiration time if renewal is
+    /// due.
     CertificateServed(Option<SystemTime>),
-    /// The number of open connections to the program, or the reason why it is not known.
+    /// The number of open connections to the child, or why they couldn't be counted.
     ConnectionsCounted(Result<usize, String>),
     /// SIGTERM or SIGINT.
     StopRequested,
-    /// The program ended, and no process of its group is left to wait for.
+    /// The child has exited, and there are no processes left to wait for in its process group.
     Exited(ChildExit),
     Registry(RegistryEvent),
-    /// Time has passed.
+    /// Prompts the supervisor to check its deadlines.
     Tick,
 }
 
-/// An event of the registration.
+/// An event from the registration task.
 #[derive(Debug, Clone)]
 pub(crate) enum RegistryEvent {
-    /// The instance is registered as STARTING, and was never READY.
+    /// The instance was registered as STARTING and hasn't been READY yet.
     Announced,
     /// The instance is READY in the registry for the first time.
     Registered,
-    /// The instance is not registered yet. This is tried again.
+    /// Registration failed and will be retried.
     RegistrationFailed(String),
-    /// The instance is registered, but its new status could not be sent. This is tried again.
+    /// A status update failed and will be retried. The instance is still registered.
     StatusUpdateFailed(String),
     Rejected(Rejection),
     /// The group is being torn down.
     Retired,
-    /// The registry stopped answering keepalives. The value is the last error.
+    /// The registry stopped responding to keepalives. Carries the latest error.
     Unavailable(String),
-    /// The registry answers again.
+    /// The registry is reachable again.
     Available,
-    /// The drain ended. The value lists the names of the callers that have not acked, or says why
-    /// they are not known.
+    /// The drain finished. Carries the callers that didn't ack, or the error if that is unknown.
     Drained(Result<Vec<String>, String>),
-    /// The instance is deregistered, or the reason why that is not known.
+    /// Deregistration succeeded, or couldn't be confirmed for the given reason.
     Deregistered(Result<(), String>),
 }
 
@@ -72,9 +71,9 @@ pub(crate) enum RegistryEvent {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum DesiredStatus {
     Absent,
-    /// Absent, because the program has ended by itself.
+    /// Like `Absent`, but also reports that the child exited on its own.
     Exited(ChildExit),
-    /// STARTING, with the reason. The reason is empty in the first seconds.
+    /// STARTING, with a reason that is empty for the first few seconds.
     Unready(String),
     Ready,
     Draining,
@@ -82,18 +81,18 @@ pub(crate) enum DesiredStatus {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Start the program. The reply is [`Input::Started`] or [`Input::StartFailed`].
+    /// Spawn the child. Produces [`Input::Started`] or [`Input::StartFailed`].
     Start,
-    /// Run a check. The reply is [`Input::Checked`].
+    /// Run a health check. Produces [`Input::Checked`].
     Check,
-    /// Count the open connections to the program after this time. The reply is [`Input::ConnectionsCounted`].
+    /// Count the child's open connections after this delay. Produces [`Input::ConnectionsCounted`].
     CountConnections(Duration),
-    /// Tell the registry the end of the program's certificate. `None`: it is not due for renewal.
+    /// Report when the child's certificate expires, or `None` if it isn't due for renewal.
     ReportCertificate(Option<SystemTime>),
     SetStatus(DesiredStatus),
-    /// Send the stop signal to the program and the processes that it started.
+    /// Send the stop signal to the child's process group.
     Stop,
-    /// Kill the program and the processes that it started.
+    /// Kill the child's process group.
     Kill,
     Log(LogEvent),
     Terminate(Termination),

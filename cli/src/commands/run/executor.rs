@@ -1,4 +1,4 @@
-//! Executes the decisions of the supervisor: processes, signals, checks and timers.
+//! The supervisor's event loop, which handles processes, signals, health checks and timers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,20 +25,19 @@ use crate::commands::run::registration::RegistrationTask;
 use crate::commands::run::supervisor::Supervisor;
 use crate::commands::run::termination::Termination;
 
-/// The signals that are not forwarded to the program. All others are, because most of them would
-/// end or stop the supervisor without a drain.
+/// Signals that aren't forwarded to the child. All others are caught and forwarded, since most
+/// would otherwise terminate or suspend the supervisor without a drain.
 const NOT_FORWARDED: [Signal; 15] = [
     // The supervisor handles these itself.
     Signal::TERM,
     Signal::INT,
     Signal::CHILD,
-    // Ctrl-Z must stop the supervisor. If it stopped only the program, the supervisor would keep a
-    // stopped program registered.
+    // Ctrl-Z must suspend the supervisor, which would otherwise keep a suspended child registered.
     Signal::TSTP,
-    // No process can handle these.
+    // These can't be caught.
     Signal::KILL,
     Signal::STOP,
-    // The kernel sends these for a fault or a limit of the supervisor itself.
+    // These report a fault or exceeded resource limit in the supervisor itself.
     Signal::ILL,
     Signal::FPE,
     Signal::SEGV,
@@ -50,28 +49,28 @@ const NOT_FORWARDED: [Signal; 15] = [
     Signal::XFSZ,
 ];
 
-/// The highest number of a signal on Linux, with the real-time signals.
+/// Highest signal number on Linux, including real-time signals.
 const SIGNAL_NUMBER_MAX: i32 = 64;
 
-/// The maximum number of signals that wait to be forwarded. If there are more, equal signals are
-/// merged, as the system does.
+/// Capacity of the signal forwarding queue. When it's full, duplicate signals are coalesced, as
+/// they are by the kernel.
 const SIGNALS_QUEUED_MAX: usize = 64;
 
-/// The maximum number of registry events that wait. If there are more, the registration task waits.
+/// Capacity of the registry event queue. The registration task waits when it's full.
 const EVENTS_QUEUED_MAX: usize = 8;
 
-/// How often to look for the end of a process group. The last process of the group may not be a
-/// child of the supervisor, and then no SIGCHLD announces its end.
+/// How often to poll for the process group to exit. There is no SIGCHLD if its last process isn't a
+/// direct child.
 const REAP_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The data that is needed to supervise a program.
+/// Everything needed to run and register the child.
 pub(crate) struct Plan {
     pub(crate) program: Program,
     pub(crate) address: Address,
     pub(crate) instance: RegistrationBuilder,
     pub(crate) client: Client,
     pub(crate) check: Check,
-    /// Verifies the certificate of the program, if `check` does not.
+    /// Extra check that verifies the child's certificate when `check` doesn't use TLS.
     pub(crate) handshake: Option<Check>,
     pub(crate) check_timeout: Duration,
     pub(crate) stop_signal: Signal,
@@ -79,12 +78,12 @@ pub(crate) struct Plan {
     pub(crate) log: Log,
 }
 
-/// A running supervisor, with its process and its check.
+/// Drives the [`Supervisor`] and owns the resources that its effects act on.
 struct Executor {
     program: Program,
     address: Address,
     client: Client,
-    /// The program is ready only if all of these pass.
+    /// Health checks that must all pass for the child to be ready.
     checks: Arc<[Check]>,
     check_timeout: Duration,
     stop_signal: Signal,
@@ -92,20 +91,21 @@ struct Executor {
     supervisor: Supervisor,
     started_at: Instant,
     process: Option<Process>,
-    /// The check or count in progress. There is at most one at a time.
+    /// The running health check or connection count. Only one runs at a time.
     check_task: Option<AbortOnDropHandle<()>>,
-    /// Carries the results of checks and counts to the main loop.
+    /// Sends `check_task` results to the event loop.
     results_tx: mpsc::Sender<Input>,
     status: watch::Sender<DesiredStatus>,
     termination: Option<Termination>,
 }
 
-/// Runs the program until it ends or its group is torn down.
+/// Supervises the child until it exits or its group is torn down.
 ///
-/// Await this on the thread that lives longest: the program dies with the thread that started it.
+/// Must be awaited on the main thread, because the child is killed when the thread that spawned it
+/// exits.
 ///
 /// # Errors
-/// The process cannot listen for signals.
+/// Fails if a signal handler can't be installed.
 pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -120,10 +120,10 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
     if port == Port::Proxied {
         plan.check.expect_proxy();
     }
-    // If another process passes the check, the instance would become ready, and callers would call
-    // that process.
+    // If another process already passes the health check, the instance would become ready and send
+    // traffic to the wrong process.
     if port == Port::Open && plan.check.probe(plan.check_timeout).await.is_ok() {
-        let reason = "the check passes already, so another process has the address".to_owned();
+        let reason = "the address is in use by another process that already passes the health check".to_owned();
         plan.log.write(&LogEvent::StartFailed {
             reason: reason.clone(),
         });
@@ -178,7 +178,7 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
     }
 }
 
-/// Listens for all signals that are forwarded.
+/// Installs handlers for all forwarded signals and merges them into one channel.
 fn listen() -> io::Result<mpsc::Receiver<Signal>> {
     let (sender, receiver) = mpsc::channel(SIGNALS_QUEUED_MAX);
     let all_signals = (1..=SIGNAL_NUMBER_MAX).filter_map(Signal::from_raw);
@@ -196,7 +196,8 @@ fn listen() -> io::Result<mpsc::Receiver<Signal>> {
     Ok(receiver)
 }
 
-/// Runs the checks until one fails. Sends [`Input::CertificateServed`] for each certificate that it verifies.
+/// Runs `checks` in order, stopping at the first failure. Sends [`Input::CertificateServed`] for
+/// each verified certificate.
 async fn run_checks(
     checks: &[Check],
     timeout: Duration,
@@ -215,8 +216,8 @@ async fn run_checks(
 }
 
 impl Executor {
-    /// Passes `input` to the supervisor and executes its effects. Returns the ending when the
-    /// supervision has ended.
+    /// Feeds `input` to the supervisor and executes the resulting effects. Returns `Some` once
+    /// supervision is over.
     fn handle(&mut self, input: Input) -> Option<Termination> {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
@@ -267,8 +268,10 @@ impl Executor {
         self.check_task = Some(AbortOnDropHandle::new(task));
     }
 
-    /// Counts the open connections after a delay. The new task replaces and aborts a check in
-    /// progress, because the connection of that check would be counted as a call.
+    /// Counts open connections after a delay.
+    ///
+    /// Aborts any running health check, whose connection would be mistaken for an in-flight
+    /// request.
     fn count(&mut self, after: Duration) {
         let address = self.address.to_string();
         let port = self.address.port();

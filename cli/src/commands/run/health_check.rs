@@ -1,5 +1,4 @@
-//! Checks whether a program can serve: by an HTTP request, a TCP connection, or the gRPC health
-//! protocol. Each can use TLS.
+//! HTTP, TCP and gRPC health checks, with optional TLS.
 
 use std::future::ready;
 use std::time::Duration;
@@ -24,54 +23,52 @@ use trimtab_tls::{Certificate, Credentials, probe};
 use crate::output::format::format_duration;
 
 /// The valid forms of `--check`, for error messages.
-const SYNTAX_HELP: &str = "write http://HOST:PORT/PATH, https://HOST:PORT/PATH, /PATH, tcp, \
-                     tcp://HOST:PORT, grpc or grpc://HOST:PORT/SERVICE";
+const SYNTAX_HELP: &str = "expected http://HOST:PORT/PATH, https://HOST:PORT/PATH, /PATH, tcp, tcp://HOST:PORT, grpc \
+     or grpc://HOST:PORT/SERVICE";
 
-/// The ports of URLs that have no port.
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
 
-/// A port proxy, such as that of Docker, accepts each connection. If no program listens behind the
-/// proxy, the proxy closes the connection within this time.
+/// How long a port proxy such as Docker's may take to close a connection that it accepted when
+/// nothing is listening behind it.
 const PROXY_CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The state of a port before the program starts.
+/// The port's state before the child starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Port {
     Closed,
-    /// A proxy listens there, without a program behind it.
+    /// A proxy accepts connections, but nothing is listening behind it.
     Proxied,
     Open,
 }
 
-/// A health check.
 #[derive(Debug, Clone)]
 pub(crate) struct Check {
     protocol: Protocol,
     address: String,
     uses_tls: bool,
-    /// The certificate of the instance, if it serves TLS. The program must prove the same identity.
+    /// The instance's certificate, if it serves TLS. The child must present the same identity.
     credentials: Option<Credentials>,
-    /// Whether a connection alone proves nothing, because a proxy accepts it.
+    /// Whether a proxy fronts the port, in which case connecting doesn't prove that the child is
+    /// up.
     is_proxied: bool,
 }
 
 #[derive(Debug, Clone)]
 enum Protocol {
-    /// Passes if the program answers a GET with a status from 200 to 399.
+    /// Passes if a GET returns a status from 200 to 399.
     Http { path: String },
-    /// Passes if the program accepts a connection.
+    /// Passes if the connection is accepted.
     Tcp,
-    /// Passes if the program answers SERVING for a service. The empty name means the whole server.
+    /// Passes if `service` is SERVING. An empty name checks the whole server.
     Grpc { service: String },
 }
 
-/// A connection to the program.
 struct Connection {
     stream: ClientStream,
-    /// Whether TLS has chosen HTTP/2.
+    /// Whether ALPN negotiated HTTP/2.
     is_http2: bool,
-    /// The certificate of the program, if it was verified.
+    /// The child's certificate, if it was verified.
     certificate: Option<Certificate>,
 }
 
@@ -86,15 +83,15 @@ pub(crate) struct InvalidCheck {
 /// What's wrong with a check's URL.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum SyntaxError {
-    #[error("it cannot be read")]
+    #[error("malformed URL")]
     Malformed,
-    #[error("it has a user name")]
+    #[error("the URL must not include a user name")]
     UserName,
-    #[error("it has no port")]
+    #[error("the URL has no port")]
     MissingPort,
-    #[error("a tcp check has no path")]
+    #[error("a tcp check takes no path")]
     TcpPath,
-    #[error("there is no such check")]
+    #[error("unsupported scheme")]
     UnknownScheme,
 }
 
@@ -109,25 +106,25 @@ pub(crate) struct CheckFailed {
 /// Why a probe failed.
 #[derive(Debug, thiserror::Error)]
 enum ProbeError {
-    #[error("no answer within {}", format_duration(*.0))]
+    #[error("timed out after {}", format_duration(*.0))]
     Timeout(Duration),
     #[error("{}", error_text(.0))]
     Connect(#[from] ConnectError),
-    #[error("the proxy at this port has closed the connection")]
+    #[error("connection closed by the port's proxy")]
     ProxyClosed,
     #[error(transparent)]
     Request(#[from] http::Error),
     #[error("{}", root_cause(.0))]
     Http(#[from] hyper::Error),
-    #[error("answered {status}")]
+    #[error("returned {status}")]
     HttpStatus { status: StatusCode },
     #[error(transparent)]
     Endpoint(tonic::transport::Error),
     #[error("{}", root_cause(.0))]
     Transport(#[source] tonic::transport::Error),
-    #[error("answered {}", .status.as_str_name())]
+    #[error("returned {}", .status.as_str_name())]
     NotServing { status: ServingStatus },
-    #[error("answered {:?} {:?}", .status.code(), .status.message())]
+    #[error("returned {:?} {:?}", .status.code(), .status.message())]
     Grpc { status: tonic::Status },
 }
 
@@ -144,7 +141,8 @@ impl Port {
     }
 }
 
-/// Whether the server sends data or waits for a request, and does not close the connection at once.
+/// Returns whether the server sends data or waits for a request, rather than closing the connection
+/// immediately.
 async fn stays_open(stream: &mut (impl AsyncRead + Unpin)) -> bool {
     match timeout(PROXY_CLOSE_TIMEOUT, stream.read_u8()).await {
         Ok(first_byte) => first_byte.is_ok(),
@@ -158,7 +156,7 @@ impl Check {
         self.is_proxied = true;
     }
 
-    /// The path of an HTTP check, without its query.
+    /// Returns an HTTP check's path, without the query string.
     pub(crate) fn path(&self) -> Option<&str> {
         match &self.protocol {
             Protocol::Http { path } => path.split('?').next(),
@@ -166,11 +164,12 @@ impl Check {
         }
     }
 
-    /// Reads `text`. If it has no address, the check uses `registered`, the address that callers
-    /// connect to. `credentials` is the certificate of an instance that serves TLS.
+    /// Parses a `--check` value, defaulting to the `registered` address if it doesn't include one.
+    ///
+    /// `credentials` must be set if the instance serves TLS.
     ///
     /// # Errors
-    /// The text is not valid. The message has the reason and the valid forms.
+    /// Fails if `text` isn't one of the forms in [`SYNTAX_HELP`].
     pub(crate) fn parse(
         text: &str,
         registered: &str,
@@ -230,8 +229,8 @@ impl Check {
         })
     }
 
-    /// Returns a check of the certificate at `registered`, if the instance serves TLS but this
-    /// check connects without TLS.
+    /// Returns an additional TLS handshake check against `registered` if the instance serves TLS
+    /// but this check is plaintext.
     pub(crate) fn handshake(&self, registered: &str) -> Option<Self> {
         (self.credentials.is_some() && !self.uses_tls).then(|| Self {
             protocol: Protocol::Tcp,
@@ -242,10 +241,10 @@ impl Check {
         })
     }
 
-    /// Runs the check once. Returns the certificate of the program, if the check has verified it.
+    /// Runs the check once, returning the child's certificate if it was verified.
     ///
     /// # Errors
-    /// The reason why the check did not pass.
+    /// Fails if the child is unreachable, unhealthy or slower than `probe_timeout`.
     pub(crate) async fn probe(
         &self,
         probe_timeout: Duration,
@@ -271,8 +270,8 @@ impl Check {
             Protocol::Tcp if self.is_proxied && !stays_open(&mut stream).await => {
                 return Err(ProbeError::ProxyClosed);
             }
-            // Servers log an error if a TLS connection ends without a shutdown. The check has
-            // already passed, so the result of the shutdown is ignored.
+            // Shut down cleanly, since servers log an error when a TLS connection is just dropped.
+            // The check has already passed, so the result doesn't matter.
             Protocol::Tcp => drop(stream.shutdown().await),
             Protocol::Http { path } => probe_http(stream, is_http2, &self.address, path).await?,
             Protocol::Grpc { service } => probe_grpc(stream, &self.address, service).await?,
@@ -331,7 +330,7 @@ async fn probe_http(
     }
 }
 
-/// Sends one request. The body of the response is not read.
+/// Sends a request and returns its status without reading the response body.
 async fn send(
     stream: TokioIo<ClientStream>,
     is_http2: bool,
@@ -347,8 +346,10 @@ async fn send(
     Ok(response.status())
 }
 
-/// Polls `connection` until the response arrives. The end of the connection is ignored, because it
-/// can coincide with the response and must not win the race against it.
+/// Drives `connection` until `response` resolves.
+///
+/// The connection may close just as the response arrives, so its completion is ignored to avoid a
+/// race.
 async fn drive<T>(connection: impl Future, response: impl Future<Output = T>) -> T {
     let connection = async {
         connection.await;
@@ -363,10 +364,9 @@ async fn drive<T>(connection: impl Future, response: impl Future<Output = T>) ->
 async fn probe_grpc(stream: ClientStream, address: &str, service: &str) -> Result<(), ProbeError> {
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(ProbeError::Endpoint)?;
-    // The connector hands tonic the connection that is already open. It can do so only once, so a
-    // reconnect fails.
+    // Hand tonic the connection that's already open. This only works once, so reconnects fail.
     let mut stream = Some(TokioIo::new(stream));
-    let closed = || io::Error::other("the program closed the connection");
+    let closed = || io::Error::other("the application closed the connection");
     let connector = service_fn(move |_: Uri| ready(stream.take().ok_or_else(closed)));
     let channel = endpoint
         .connect_with_connector(connector)
@@ -384,7 +384,7 @@ async fn probe_grpc(stream: ClientStream, address: &str, service: &str) -> Resul
     }
 }
 
-/// The last cause of an error.
+/// Returns the message of the innermost error in the source chain.
 fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.last().map(ToString::to_string).unwrap_or_default()
@@ -415,8 +415,8 @@ mod tests {
     }
 
     #[test]
-    fn checks_are_written_as_urls_or_by_their_kind_alone() {
-        let same = |text: &str, said: &str| assert_eq!(read(text).as_deref(), Ok(said));
+    fn parses_urls_and_shorthands() {
+        let same = |text: &str, expected: &str| assert_eq!(read(text).as_deref(), Ok(expected));
         same("tcp", "connect to 10.0.0.7:8080");
         same("tcp://127.0.0.1:9", "connect to 127.0.0.1:9");
         same("grpc", "gRPC health of 10.0.0.7:8080");
@@ -437,10 +437,10 @@ mod tests {
             ("grpc://127.0.0.1:0", "no port"),
             ("http://127.0.0.1:", "no port"),
             ("tcp://127.0.0.1:1/x", "no path"),
-            ("udp://127.0.0.1:1", "no such check"),
+            ("udp://127.0.0.1:1", "unsupported scheme"),
             ("http://me@127.0.0.1:1/", "user name"),
             ("health", "no port"),
-            ("", "cannot be read"),
+            ("", "malformed URL"),
         ] {
             let error = read(text).unwrap_err().to_string();
             assert!(error.contains(cause), "{error}");

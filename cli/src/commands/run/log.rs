@@ -1,11 +1,11 @@
-//! Prints the events of the supervisor on stderr, between the lines of the program.
+//! Logs supervisor events to stderr, interleaved with the child's output.
 
 use serde_json::json;
 
 use crate::commands::run::log_event::LogEvent;
 use crate::output::Output;
 
-/// The output, and the instance that the events are about.
+/// Writes events labeled with the instance that they describe.
 #[derive(Debug)]
 pub(crate) struct Log {
     pub(crate) output: Output,
@@ -29,7 +29,7 @@ impl Log {
         let message = match event {
             LogEvent::Registered => format!("registered at {address}"),
             LogEvent::Started { .. } => {
-                format!("{event}, gets calls when it passes: {check}")
+                format!("{event}; waiting for health check: {check}")
             }
             event => event.to_string(),
         };

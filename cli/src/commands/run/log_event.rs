@@ -1,4 +1,4 @@
-//! The events that the supervisor logs. Each change of state is logged once.
+//! Events logged by the supervisor, one per state change.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -6,17 +6,17 @@ use std::time::{Duration, SystemTime};
 use crate::commands::run::termination::ChildExit;
 use crate::output::format::format_duration;
 
-/// The maximum number of callers that are named in one line. There can be thousands.
+/// Maximum number of callers to name in a log line, since there can be thousands.
 const CALLERS_SHOWN_MAX: usize = 5;
 
-/// The reason why a program must end.
+/// Why the child is being stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StopReason {
     /// The supervisor received SIGTERM or SIGINT.
     Requested,
-    /// The group of the instance is being torn down.
+    /// The instance's group is being torn down.
     Retired,
-    /// The check of the program did not pass in time.
+    /// No health check passed within the start timeout.
     NotReady,
     /// The registry rejected the instance.
     Rejected,
@@ -30,7 +30,7 @@ pub(crate) enum LogEvent {
     StartFailed {
         reason: String,
     },
-    /// The check has still not passed after some time.
+    /// The first successful health check is taking a while.
     CheckPending {
         reason: String,
     },
@@ -62,7 +62,7 @@ pub(crate) enum LogEvent {
         cause: StopReason,
         timeout: Duration,
     },
-    /// The stop signal waits for calls that may be in flight.
+    /// The stop signal is delayed because requests may still be in flight.
     RequestsInFlight {
         reason: String,
     },
@@ -89,7 +89,7 @@ pub(crate) enum LogEvent {
 }
 
 impl LogEvent {
-    /// The name of the event for scripts. It must not change.
+    /// Returns the event's name in JSON output. Scripts depend on these names, so keep them stable.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Started { .. } => "started",
@@ -125,68 +125,70 @@ impl fmt::Display for LogEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Started { process } => write!(f, "started as process {process}"),
-            Self::StartFailed { reason } => write!(f, "not started: {reason}"),
-            Self::CheckPending { reason } => write!(f, "its check has not passed yet: {reason}"),
+            Self::StartFailed { reason } => write!(f, "failed to start: {reason}"),
+            Self::CheckPending { reason } => write!(f, "health check has not passed yet: {reason}"),
             Self::CheckPassed { after } => {
-                write!(f, "its check passed after {}", format_duration(*after))
+                write!(f, "health check passed after {}", format_duration(*after))
             }
-            Self::Announced => write!(f, "registered as STARTING, gets no calls yet"),
+            Self::Announced => write!(f, "registered as STARTING; not receiving traffic yet"),
             Self::Registered => write!(f, "registered"),
             Self::RegistrationFailed { reason } => {
-                write!(f, "not registered, trying again: {reason}")
+                write!(f, "failed to register, retrying: {reason}")
             }
             Self::StatusUpdateFailed { reason } => {
-                write!(f, "its status could not be sent, trying again: {reason}")
+                write!(f, "failed to update status, retrying: {reason}")
             }
             Self::RegistryUnavailable { reason } => {
                 write!(
                     f,
-                    "the registry does not answer, trying again: {reason}. Calls continue"
+                    "registry unavailable, retrying: {reason}. Still serving traffic"
                 )
             }
-            Self::RegistryAvailable => write!(f, "the registry answers again"),
+            Self::RegistryAvailable => write!(f, "reconnected to the registry"),
             Self::Unready { checks, reason } => write!(
                 f,
-                "not ready, gets no new calls: {checks} checks failed, the last: {reason}"
+                "not ready after {checks} failed health checks; no longer receiving new \
+                 requests: {reason}"
             ),
             Self::Ready => write!(f, "ready again"),
             Self::CertificateExpiring { expires_at } => write!(
                 f,
-                "it serves a certificate with the end {}. Replace the files, then reload or restart the program",
+                "the application's certificate expires at {}. Renew it, then reload or restart \
+                 the application",
                 humantime::format_rfc3339_seconds(*expires_at)
             ),
-            Self::CertificateRenewed => write!(f, "it serves a new certificate"),
+            Self::CertificateRenewed => write!(f, "the application is serving a renewed certificate"),
             Self::Draining { cause, timeout } => {
                 write!(
                     f,
-                    "{cause}: draining, at most {}",
+                    "{cause}: draining for up to {}",
                     format_duration(*timeout)
                 )
             }
-            Self::RequestsInFlight { reason } => write!(f, "waiting for calls to end: {reason}"),
+            Self::RequestsInFlight { reason } => write!(f, "waiting for in-flight requests: {reason}"),
             Self::Drained => write!(
                 f,
-                "drained: every caller has confirmed, and no connection is open"
+                "drained: all callers have acknowledged and all connections are closed"
             ),
-            Self::DrainIncomplete { reason } => write!(f, "not drained: {reason}"),
+            Self::DrainIncomplete { reason } => write!(f, "drain incomplete: {reason}"),
             Self::DrainUnacknowledged { callers } => write!(
                 f,
-                "not drained, these callers have not confirmed: {}",
+                "drain not acknowledged by these callers: {}",
                 format_callers(callers)
             ),
-            Self::DrainSkipped => write!(f, "asked to stop again: not waiting any more"),
+            Self::DrainSkipped => write!(f, "received another shutdown signal: skipping the drain"),
             Self::Stopping { cause, timeout } => {
                 write!(
                     f,
-                    "{cause}: sending the stop signal, then waiting at most {}",
+                    "{cause}: sending the stop signal and waiting up to {}",
                     format_duration(*timeout)
                 )
             }
-            Self::Killed => write!(f, "it still runs after the stop signal: killing it"),
-            Self::Exited { exit } => write!(f, "it {exit}"),
+            Self::Killed => write!(f, "process still running after the stop signal: killing it"),
+            Self::Exited { exit } => write!(f, "process {exit}"),
             Self::Deregistered => write!(f, "deregistered"),
             Self::DeregistrationFailed { reason } => {
-                write!(f, "not deregistered, the lease ends by itself: {reason}")
+                write!(f, "failed to deregister, leaving the lease to expire: {reason}")
             }
         }
     }
@@ -195,10 +197,10 @@ impl fmt::Display for LogEvent {
 impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Requested => "asked to stop",
-            Self::Retired => "its group is being torn down",
-            Self::NotReady => "its check did not pass in time",
-            Self::Rejected => "the registry refused it",
+            Self::Requested => "shutdown requested",
+            Self::Retired => "group is being torn down",
+            Self::NotReady => "health check did not pass in time",
+            Self::Rejected => "rejected by the registry",
         })
     }
 }

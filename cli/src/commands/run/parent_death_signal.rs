@@ -1,9 +1,9 @@
-//! Makes sure that the program does not outlive the supervisor.
+//! Ensures that the child doesn't outlive the supervisor.
 //!
-//! Linux can send a signal to a process when its parent dies. Each process must request that
-//! itself, and Rust has no safe way to run code between fork and exec. So the supervisor starts
-//! this binary again. The new process requests the signal, and then becomes the program with the
-//! same process id and the same files.
+//! Linux can signal a process when its parent dies, but the process must opt in itself, and safe
+//! Rust can't run code between fork and exec. The supervisor therefore spawns this binary as a
+//! trampoline, which requests the signal and then execs the application, keeping its PID and file
+//! descriptors.
 
 use std::convert::Infallible;
 use std::env::{self, ArgsOs};
@@ -16,14 +16,16 @@ use rustix::process::{Pid, Signal, getpid, getppid, set_parent_process_death_sig
 
 use crate::error::ErrorReason;
 
-/// The hidden command. Help and completions do not show it.
+/// The trampoline's subcommand, which is hidden from help and completions.
 const NAME: &str = "run-guarded";
 
-/// This binary, even if its file was replaced after the start.
+/// Path to the running binary, which stays valid even if the file is replaced on disk.
 const SELF_EXE: &str = "/proc/self/exe";
 
-/// Returns a command that becomes `program` and dies with this process. Start it on a thread that
-/// lives as long as the process: for Linux, the thread is the parent.
+/// Returns a command that runs `program` and is killed when this process dies.
+///
+/// Spawn it from a thread that lives as long as the process, because Linux treats the spawning
+/// thread as the parent.
 pub(super) fn command(program: &OsStr, name: &OsStr) -> Command {
     let mut command = Command::new(SELF_EXE);
     let parent = getpid().as_raw_nonzero().to_string();
@@ -31,17 +33,17 @@ pub(super) fn command(program: &OsStr, name: &OsStr) -> Command {
     command
 }
 
-/// Whether this process was started by [`command`].
+/// Returns whether this process is the trampoline spawned by [`command`].
 pub(crate) fn is_requested() -> bool {
     env::args_os().nth(1).is_some_and(|verb| verb == NAME)
 }
 
-/// Becomes the program. Returns only if that fails.
+/// Replaces this process with the application. Only returns on failure.
 pub(crate) fn exec_child() -> process::ExitCode {
     let mut arguments = env::args_os();
     let Err(error) = exec(&mut arguments);
-    let reason = format!("error: cannot run the program: {error}\n");
-    // If stderr cannot be written, the error cannot be reported.
+    let reason = format!("error: failed to run the application: {error}\n");
+    // There is nowhere to report a failure to write to stderr.
     let _ = io::stderr().write_all(reason.as_bytes());
     ErrorReason::NotExecutable.into()
 }
@@ -58,7 +60,7 @@ fn exec(arguments: &mut ArgsOs) -> io::Result<Infallible> {
     // The parent may have died before the signal was requested.
     let parent = parent.to_str().and_then(|parent| parent.parse().ok());
     if getppid() != parent.and_then(Pid::from_raw) {
-        return Err(io::Error::other("the supervisor has died"));
+        return Err(io::Error::other("the supervisor has exited"));
     }
 
     Err(Command::new(program).arg0(name).args(arguments).exec())

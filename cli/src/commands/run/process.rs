@@ -1,4 +1,4 @@
-//! The process of the supervised program: how it is found, started, signalled and reaped.
+//! Locates, spawns, signals and reaps the child process.
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -16,7 +16,7 @@ use rustix::process::{
 use crate::commands::run::termination::ChildExit;
 use crate::error::{CliError, ErrorReason};
 
-/// The data that is needed to start the program.
+/// A resolved executable with its arguments and environment.
 #[derive(Debug)]
 pub(crate) struct Program {
     path: PathBuf,
@@ -25,31 +25,32 @@ pub(crate) struct Program {
     environment: Vec<(&'static str, String)>,
 }
 
-/// The program and its process group. While the group has a process, no other process or group gets
-/// its id.
+/// The running child and its process group.
+///
+/// `id` is both the PID and the process group ID, so it can't be reused while the group has
+/// members.
 #[derive(Debug)]
 pub(crate) struct Process {
     id: Pid,
-    /// How the program itself has ended. `None` while it runs.
+    /// The direct child's exit status, or `None` while it's running.
     exit: Option<ChildExit>,
-    /// Whether the group has the stop signal, and its time to end is not over.
+    /// Whether the group has been sent the stop signal and is still within its grace period.
     is_stopping: bool,
 }
 
 // === impl Program ===
 
 impl Program {
-    /// Finds the program in the same way as a shell.
+    /// Resolves the executable as a shell would, searching `PATH` if needed.
     ///
     /// # Errors
-    /// There is no such program, or it may not be executed. The exit codes are the same as in a
-    /// shell.
+    /// Fails with the shell's exit codes if the file doesn't exist (127) or isn't executable (126).
     pub(crate) fn find(
         command: &[OsString],
         environment: Vec<(&'static str, String)>,
     ) -> Result<Self, CliError> {
         let Some((name, arguments)) = command.split_first() else {
-            return Err(CliError::new(ErrorReason::Usage, "no program is named"));
+            return Err(CliError::new(ErrorReason::Usage, "no application specified"));
         };
         Ok(Self {
             path: find(name)?,
@@ -63,24 +64,23 @@ impl Program {
         self.environment.extend(variables);
     }
 
-    /// Starts the program in its own process group. So Ctrl-C reaches only the supervisor, which
-    /// drains the instance first.
+    /// Spawns the child in its own process group, so that Ctrl-C only reaches the supervisor and
+    /// the instance can drain first.
     ///
     /// # Errors
-    /// The system cannot start the program.
+    /// Fails if the process can't be spawned.
     pub(crate) fn start(&self) -> io::Result<Process> {
-        // Process 1 of a container may not reap orphans. Dead orphans would then stay in the
-        // process group, and the group would never seem to end. So this process adopts and reaps
-        // them.
+        // Adopt and reap orphans here. A container's PID 1 may not reap them, and their zombies
+        // would keep the process group alive forever.
         #[cfg(target_os = "linux")]
         let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
 
         let child = self.command().process_group(0).spawn()?;
-        // Only the id is kept, because `Process::reap` waits for the program and for orphans.
+        // Keep only the PID, since `Process::reap` waits for the child along with any orphans.
         let id = i32::try_from(child.id())
             .ok()
             .and_then(Pid::from_raw)
-            .ok_or_else(|| io::Error::other("it has no process id"))?;
+            .ok_or_else(|| io::Error::other("the spawned process has no valid PID"))?;
         Ok(Process {
             id,
             exit: None,
@@ -102,7 +102,7 @@ impl Program {
         crate::commands::run::parent_death_signal::command(self.path.as_os_str(), &self.name)
     }
 
-    /// On this system, the program continues if the supervisor is killed.
+    /// Runs the application directly. Outside Linux, it survives if the supervisor is killed.
     #[cfg(not(target_os = "linux"))]
     fn bare_command(&self) -> Command {
         let mut command = Command::new(&self.path);
@@ -124,10 +124,10 @@ fn find(name: &OsStr) -> Result<PathBuf, CliError> {
 
     let mut found = candidates.into_iter().filter(|path| path.is_file());
     let first = found.next().ok_or_else(|| {
-        let message = format!("there is no program {}", as_path.display());
+        let message = format!("command not found: {}", as_path.display());
         CliError::new(ErrorReason::CommandNotFound, message)
     })?;
-    let not_executable = format!("{} may not be executed", first.display());
+    let not_executable = format!("{} is not executable", first.display());
     std::iter::once(first)
         .chain(found)
         .find(|path| access(path, Access::EXEC_OK).is_ok())
@@ -141,38 +141,37 @@ impl Process {
         self.id.as_raw_nonzero().get().unsigned_abs()
     }
 
-    /// Sends a signal only to the program, and not to its process group. A signal that tells the
-    /// program to reload could kill its workers.
+    /// Signals only the direct child, since a reload signal sent to the whole group could kill its
+    /// workers.
     pub(crate) fn signal(&self, signal: Signal) {
         if self.exit.is_none() {
-            // Fails only if the program has already ended.
+            // An error means that the child has already exited.
             let _ = kill_process(self.id, signal);
         }
     }
 
-    /// Sends the stop signal to the process group, because shells and `npm` do not pass it on to
-    /// the server.
+    /// Sends the stop signal to the whole process group, because wrappers such as shells and `npm`
+    /// don't forward it.
     pub(crate) fn stop(&mut self, signal: Signal) {
         self.is_stopping = true;
         let _ = kill_process_group(self.id, signal);
     }
 
-    /// Kills the program and the processes that are still in its process group.
+    /// Kills every process in the child's process group.
     pub(crate) fn kill(&mut self) {
         self.is_stopping = false;
         let _ = kill_process_group(self.id, Signal::KILL);
     }
 
-    /// Whether the program has ended, and the rest of its group has not.
+    /// Returns whether the child has exited while other processes in its group are still running.
     pub(crate) fn is_lingering(&self) -> bool {
         self.exit.is_some()
     }
 
-    /// Reaps every process that has ended: the program, and orphans. Returns how the program ended,
-    /// if it has ended.
+    /// Reaps the child and any orphans, returning the child's exit status once it has exited.
     ///
-    /// After the stop signal, the exit is returned only when all processes of the group have ended.
-    /// If the program ends without a stop signal, the rest of its group is killed at once.
+    /// After a stop signal, the status is withheld until the whole process group has exited. If the
+    /// child exits on its own, the rest of the group is killed immediately.
     pub(crate) fn reap(&mut self) -> Option<ChildExit> {
         while let Ok(Some((id, status))) = wait(WaitOptions::NOHANG) {
             if id == self.id {

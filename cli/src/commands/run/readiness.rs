@@ -1,15 +1,15 @@
-//! Decides from checks whether a program counts as ready. Does no I/O.
+//! Derives readiness from consecutive health check results. Performs no I/O.
 
 use std::num::NonZeroU32;
 
-/// The number of consecutive checks that change the readiness.
+/// Number of consecutive results needed to change readiness.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Thresholds {
     pub(crate) failure_threshold: NonZeroU32,
     pub(crate) success_threshold: NonZeroU32,
 }
 
-/// The readiness of a program whose check has passed at least once.
+/// Tracks readiness after the first successful health check.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Readiness {
     is_ready: bool,
@@ -18,7 +18,7 @@ pub(crate) struct Readiness {
 }
 
 impl Readiness {
-    /// Returns the readiness after the first passed check.
+    /// Returns the initial state, as of the first successful check.
     pub(crate) fn ready() -> Self {
         Self {
             is_ready: true,
@@ -30,7 +30,7 @@ impl Readiness {
         self.is_ready
     }
 
-    /// Counts a result. Returns whether it changed the readiness.
+    /// Records a health check result and returns whether readiness changed.
     pub(crate) fn record(&mut self, passed: bool, thresholds: Thresholds) -> bool {
         if passed == self.is_ready {
             self.streak = 0;

@@ -1,4 +1,4 @@
-//! Registers, drains and deregisters the instance, until it has the desired status.
+//! Reconciles the instance's registration with the supervisor's desired status.
 
 use std::time::Duration;
 
@@ -9,18 +9,18 @@ use trimtab_client::{Error, Readiness, Registration, RegistrationBuilder};
 use crate::commands::run::event::{DesiredStatus, RegistryEvent};
 use crate::commands::run::termination::Rejection;
 
-/// The time limit of one attempt to register.
+/// Timeout for each registration attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bounds of the wait between attempts. The wait doubles after each failed attempt.
+/// Initial retry delay, which doubles after each failure up to [`BACKOFF_MAX`].
 const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// How long an attempt to register may continue after the desired status has changed. If the
-/// attempt succeeds, the task needs its registration in order to drain or deregister the instance.
+/// How long to let an in-flight registration finish after the desired status changes. If it
+/// succeeds, its handle is needed to drain or deregister the instance.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The task that manages the registration of one instance.
+/// Registers, drains and deregisters one instance, retrying with backoff.
 pub(crate) struct RegistrationTask {
     instance: RegistrationBuilder,
     drain_timeout: Duration,
@@ -30,11 +30,11 @@ pub(crate) struct RegistrationTask {
     backoff: Duration,
 }
 
-/// The current registration.
+/// A live registration and what has been reported about it so far.
 struct Registered {
     registration: Registration,
-    /// The readiness that the registry has. `None` after a failed change, because the registry may
-    /// then have either the old or the new readiness.
+    /// The readiness last confirmed by the registry. `None` after a failed update, which may or may
+    /// not have been applied.
     readiness: Option<Readiness>,
     /// Why the instance is not ready, as last sent to the registry. Empty if no reason was sent.
     reason: String,
@@ -42,7 +42,7 @@ struct Registered {
     was_ready: bool,
     /// Whether [`RegistryEvent::Retired`] was sent.
     retired: bool,
-    /// Whether [`RegistryEvent::Unavailable`] was sent last.
+    /// Whether the latest availability event was [`RegistryEvent::Unavailable`].
     is_unavailable: bool,
 }
 
@@ -82,9 +82,9 @@ impl RegistrationTask {
         }
     }
 
-    /// Runs until the sender of the desired status is dropped.
+    /// Runs until the `desired` channel closes.
     pub(crate) async fn run(mut self) {
-        // There is nothing to do until the program is started.
+        // There is nothing to register until the child has started.
         if self.desired.changed().await.is_err() {
             return;
         }
@@ -97,7 +97,7 @@ impl RegistrationTask {
         }
     }
 
-    /// Applies the desired status. Returns false if it must be tried again.
+    /// Applies the desired status. Returns `false` if a retry is needed.
     async fn apply(&mut self, desired: DesiredStatus) -> bool {
         match desired {
             DesiredStatus::Absent => self.deregister(None).await,
@@ -111,11 +111,10 @@ impl RegistrationTask {
         }
     }
 
-    /// Waits for another desired status, an event, or the next attempt. Returns false if the task
-    /// must end.
+    /// Waits for a new desired status, a registry event or the next retry. Returns `false` if the
+    /// task should exit.
     async fn wait(&mut self, is_done: bool) -> bool {
-        // Many programs may wait for the same registry. A random pause keeps them from all retrying
-        // at the same moment.
+        // Add jitter so that instances waiting on the same registry don't all retry at once.
         let backoff = self.backoff.mul_f64(rand::random_range(0.5..=1.0));
         self.backoff = if is_done {
             BACKOFF_INITIAL
@@ -138,7 +137,7 @@ impl RegistrationTask {
         true
     }
 
-    /// Makes one attempt to register. Returns false if it must be tried again.
+    /// Makes one registration attempt. Returns `false` if a retry is needed.
     async fn register(&mut self, readiness: Readiness) -> bool {
         let is_ready = readiness == Readiness::Ready;
         let (instance, event) = if is_ready {
@@ -152,8 +151,8 @@ impl RegistrationTask {
         let started = tokio::select! {
             started = &mut start => Some(started),
             _ = self.desired.changed() => {
-                // `changed` has marked the new status as seen. Mark it as new again, so that `wait`
-                // returns at once and the status is applied.
+                // `changed` consumed the notification. Restore it so that `wait` returns
+                // immediately and the new status is applied.
                 self.desired.mark_changed();
                 timeout(SETTLE_TIMEOUT, start).await.ok()
             }
@@ -172,13 +171,13 @@ impl RegistrationTask {
                 self.send(event).await;
             }
             Some(Err(error)) => return self.on_registration_error(error).await,
-            // The attempt was abandoned for a new desired status, so it is not repeated.
+            // A new desired status superseded this attempt, so don't retry it.
             None => {}
         }
         true
     }
 
-    /// Reports a failed registration. Returns true for a rejection, which is not tried again.
+    /// Reports a registration failure. Returns `true` for a rejection, which isn't retried.
     async fn on_registration_error(&self, error: Error) -> bool {
         let rejection = match error {
             Error::Rejected(reason) => Rejection::Denied(reason.message),
@@ -193,8 +192,8 @@ impl RegistrationTask {
         true
     }
 
-    /// Registers the instance if necessary, and sends its readiness. Returns false if this must be
-    /// tried again.
+    /// Updates the instance's readiness, registering it first if necessary. Returns `false` if a
+    /// retry is needed.
     async fn set_readiness(&mut self, readiness: Readiness, reason: String) -> bool {
         if self.registered.is_none() && !self.register(readiness).await {
             return false;
@@ -240,7 +239,7 @@ impl RegistrationTask {
         let drained = tokio::select! {
             drained = registered.registration.stop_traffic(self.drain_timeout) => drained,
             _ = self.desired.changed() => {
-                // As in `register`, the new status must stay visible to `wait`.
+                // Restore the notification so that `wait` sees the new status.
                 self.desired.mark_changed();
                 return;
             }
@@ -274,7 +273,7 @@ impl RegistrationTask {
     }
 
     async fn send(&self, event: RegistryEvent) {
-        // This fails only if the supervisor has ended, and then no one needs the event.
+        // Sending only fails after the supervisor has exited, when the event no longer matters.
         let _ = self.events.send(event).await;
     }
 }

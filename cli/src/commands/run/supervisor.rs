@@ -1,15 +1,19 @@
-//! Decides what to do with a supervised program. Uses no clock and does no I/O.
+//! The child's lifecycle, as a state machine with no I/O or clock.
 //!
 //! ```text
-//! starting ──check passes──► serving ◄──► unready          (never deregistered for a check)
-//!    │                          │ asked to stop, or retired
-//!    │ too late, or asked       ▼
-//!    │                       draining ──callers acked──► finishing
-//!    │                          │ time over, or             │ no connection is open, time over,
-//!    │                          ▼ asked again               │ or asked again
-//!    └─────────────────────► stopping ◄─────────────────────┘
-//! any of these ──the program ends──► leaving ──deregistered──► the end
+//! Starting ──check passes──► Serving (ready or not)
+//!    │                          │ signal or teardown
+//!    │ timeout, signal          ▼
+//!    │ or teardown           Draining ──callers acked──► Finishing
+//!    │                          │ timeout or                │ connections closed,
+//!    │                          ▼ second signal             │ timeout or second signal
+//!    └─────────────────────► Stopping ◄─────────────────────┘
+//!
+//! any of these ──child exits──► Deregistering ──deregistered or timeout──► Terminated
 //! ```
+//!
+//! Once the child is serving, failed health checks mark the instance as not ready but never
+//! deregister it.
 
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime};
@@ -21,54 +25,52 @@ use crate::commands::run::log_event::{LogEvent, StopReason};
 use crate::commands::run::readiness::Readiness;
 use crate::commands::run::termination::{ChildExit, Rejection, Termination};
 
-/// The maximum time between checks until the first check passes.
+/// Maximum health check interval until the first success.
 const STARTING_INTERVAL: Duration = Duration::from_millis(250);
 
-/// If no check has passed after this time, the error is logged.
+/// How long startup health checks may fail before the error is logged and reported.
 const PENDING_AFTER: Duration = Duration::from_secs(5);
 
-/// The minimum time between two reports of why the instance is not ready. Each new reason is a
-/// write to the registry, and a check that alternates between two failures would otherwise cause a
-/// write each time.
+/// Minimum interval between updates to the not-ready reason. Each update is a registry write, so a
+/// check that alternates between two errors must be rate limited.
 const REASON_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The time limit of the deregistration. If the deregistration takes longer, the lease expires by
-/// itself.
+/// How long to wait for deregistration before leaving the lease to expire.
 pub(crate) const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Added to the time limit of a drain. The answer with the callers that have not acked arrives only
-/// after that limit.
+/// Grace period after the drain timeout, since the list of lagging callers only arrives once that
+/// timeout has expired.
 const DRAIN_RESPONSE_GRACE: Duration = Duration::from_millis(500);
 
-/// The time between two counts of the open connections.
+/// How often to count open connections while waiting for in-flight requests.
 const COUNT_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
-    /// The program runs, and is registered as STARTING. Its check has not passed yet.
+    /// The child is running but hasn't passed a health check yet.
     Starting {
         until: Elapsed,
     },
-    /// The check has passed.
+    /// The child has passed at least one health check.
     Serving,
-    /// The instance is DRAINING, and the supervisor waits for the callers to ack that.
+    /// Waiting for callers to ack that the instance is DRAINING.
     Draining {
         until: Elapsed,
     },
-    /// The supervisor waits for the calls in flight to end, by counting the open connections.
+    /// Waiting for in-flight requests to complete, as indicated by their connections closing.
     Finishing {
         until: Elapsed,
         /// Whether all callers have acked.
         is_acked: bool,
-        /// Why calls may be in flight, by the last count.
+        /// Describes the latest connection count, for log messages.
         open: Option<String>,
     },
-    /// The program has received the stop signal. It is killed at `until`, which is `None` once it
-    /// has been killed.
+    /// The stop signal has been sent. `until` is the deadline for killing the child, or `None` once
+    /// it has been killed.
     Stopping {
         until: Option<Elapsed>,
     },
-    /// The program has ended, and the instance is being deregistered.
+    /// The child has exited and the instance is being deregistered.
     Deregistering {
         until: Elapsed,
         termination: Termination,
@@ -76,26 +78,26 @@ enum State {
     Terminated,
 }
 
-/// One supervised program.
+/// Turns [`Input`]s into [`Effect`]s for one child process.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
     config: SupervisorConfig,
     state: State,
     readiness: Readiness,
-    /// The time of the next check. `None` while a check runs, and when there are no more checks.
+    /// When the next health check is due. `None` while one is running and during shutdown.
     check_at: Option<Elapsed>,
-    /// The time at which the last check began.
+    /// When the latest health check started.
     checked_at: Elapsed,
     last_failure: Option<String>,
-    /// The end of the certificate that the program serves, if it is due for renewal.
+    /// When the child's certificate expires, if it's due for renewal.
     certificate_expires_at: Option<SystemTime>,
     is_pending_logged: bool,
-    /// From this time on, another failure of the check is sent to the registry.
+    /// Earliest time at which a new not-ready reason may be sent to the registry.
     next_reason_at: Elapsed,
-    /// Whether an error about the desired status was logged.
+    /// Whether a registry error has been logged since the desired status last changed.
     is_registry_error_logged: bool,
     desired: DesiredStatus,
-    /// Whether the registry may have the instance, so that the end must wait for a deregistration.
+    /// Whether the instance might be registered, in which case shutdown waits for deregistration.
     may_be_registered: bool,
     stop_reason: Option<StopReason>,
     rejection: Option<Rejection>,
@@ -103,7 +105,7 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Creates a supervisor. The supervisor starts the program at the first [`Input::Tick`].
+    /// Creates a supervisor that starts the child on the first [`Input::Tick`].
     pub(crate) fn new(config: SupervisorConfig) -> Self {
         Self {
             state: State::Starting {
@@ -126,7 +128,7 @@ impl Supervisor {
         }
     }
 
-    /// Handles an input that arrived at `now`. The caller must execute the effects in their order.
+    /// Handles an input received at `now` and returns effects that must be executed in order.
     pub(crate) fn step(&mut self, now: Elapsed, input: Input) -> VecDeque<Effect> {
         if self.state == State::Terminated {
             return VecDeque::new();
@@ -148,7 +150,7 @@ impl Supervisor {
         std::mem::take(&mut self.effects)
     }
 
-    /// The time of the next [`Input::Tick`], if there is no earlier input.
+    /// Returns when the next [`Input::Tick`] is due, unless another input arrives first.
     pub(crate) fn next_wake(&self) -> Option<Elapsed> {
         let deadline = match &self.state {
             State::Draining { until } => Some(*until + DRAIN_RESPONSE_GRACE),
@@ -161,7 +163,7 @@ impl Supervisor {
         deadline.into_iter().chain(self.check_at).min()
     }
 
-    /// Starts a check that is due, and handles the deadline of the current state.
+    /// Starts a health check if one is due, and enforces the current state's deadline.
     fn handle_timers(&mut self, now: Elapsed) {
         if self.check_at.is_some_and(|due| due <= now) {
             self.check_at = None;
@@ -172,13 +174,13 @@ impl Supervisor {
         match self.state.clone() {
             State::Starting { until } if until <= now => self.stop(now, StopReason::NotReady),
             State::Draining { until } if until + DRAIN_RESPONSE_GRACE <= now => {
-                let reason = "the registry did not answer in time".to_owned();
+                let reason = "timed out waiting for the registry".to_owned();
                 self.log(LogEvent::DrainIncomplete { reason });
                 self.end_drain(now);
             }
             State::Finishing { until, open, .. } if until <= now => {
-                let open = open.unwrap_or_else(|| "calls may be in flight".to_owned());
-                let reason = format!("--drain-timeout is over, and {open}");
+                let open = open.unwrap_or_else(|| "requests may be in flight".to_owned());
+                let reason = format!("--drain-timeout expired while {open}");
                 self.log(LogEvent::DrainIncomplete { reason });
                 self.end_drain(now);
             }
@@ -190,13 +192,14 @@ impl Supervisor {
         }
     }
 
-    /// Registers the instance as not ready, before its program opens the port. The registry then
-    /// removes any dead instance at the same address. Otherwise the calls for that dead instance
-    /// would reach this program before it is ready.
+    /// Registers the instance as not ready before the child opens its port.
+    ///
+    /// This evicts any dead instance at the same address, whose traffic would otherwise reach the
+    /// child before it's ready.
     fn on_started(&mut self, process: u32) {
         self.log(LogEvent::Started { process });
-        // If the port was already open, the instance at this address may be alive. Registering now
-        // would remove it, so the registration waits until this program is ready.
+        // If the port was already open, a live instance may own this address. Registering would
+        // evict it, so wait until the child is ready.
         if !self.config.is_port_open {
             self.may_be_registered = true;
             self.set_desired(DesiredStatus::Unready(String::new()));
@@ -229,13 +232,12 @@ impl Supervisor {
                 self.update_readiness(now, passed);
                 self.config.check_interval
             }
-            // The program is no longer starting or serving, so the result is ignored and no further
-            // check is scheduled.
+            // During shutdown, ignore the result and stop scheduling checks.
             _ => return,
         };
         self.check_at = Some(now.max(self.checked_at + interval));
 
-        // If the check now fails for another reason than the registry knows, report the new reason.
+        // Update the registry if the check is now failing for a different reason.
         if let DesiredStatus::Unready(reported) = &self.desired
             && self.last_failure.as_ref() != Some(reported)
             && now >= self.next_reason_at
@@ -277,7 +279,7 @@ impl Supervisor {
         self.set_desired(DesiredStatus::Ready);
     }
 
-    /// Counts a check of a program that serves, and reports a change of its readiness.
+    /// Records a health check result while serving, and reports any readiness change.
     fn update_readiness(&mut self, now: Elapsed, passed: bool) {
         if !self.readiness.record(passed, self.config.thresholds) {
             return;
@@ -294,8 +296,8 @@ impl Supervisor {
         }
     }
 
-    /// Handles a stop signal. The first one begins an orderly end. Each further one skips the
-    /// current wait: for the drain, for the exit of the program, or for the deregistration.
+    /// Handles SIGTERM or SIGINT. The first signal starts a graceful shutdown, and each subsequent
+    /// one skips the current wait (drain, child exit or deregistration).
     fn on_stop_requested(&mut self, now: Elapsed) {
         let is_repeated = self.stop_reason == Some(StopReason::Requested);
         match self.state.clone() {
@@ -309,7 +311,7 @@ impl Supervisor {
         }
     }
 
-    /// Begins an orderly end. A program that serves is drained first.
+    /// Starts a graceful shutdown, draining first if the child is serving.
     fn begin_shutdown(&mut self, now: Elapsed, reason: StopReason) {
         match self.state {
             State::Starting { .. } => self.stop(now, reason),
@@ -384,7 +386,7 @@ impl Supervisor {
         }
     }
 
-    /// Logs an error, but only once for each desired status.
+    /// Logs a registry error, at most once per desired status.
     fn log_registry_error(&mut self, event: LogEvent) {
         if !self.is_registry_error_logged {
             self.is_registry_error_logged = true;
@@ -392,7 +394,7 @@ impl Supervisor {
         }
     }
 
-    /// Handles the answer to the drain, which lists the callers that have not acked it.
+    /// Handles the drain's result, which lists any callers that didn't ack.
     fn on_drained(&mut self, now: Elapsed, result: Result<Vec<String>, String>) {
         let State::Draining { until } = self.state else {
             return;
@@ -405,7 +407,7 @@ impl Supervisor {
             Err(reason) => self.log(LogEvent::DrainIncomplete { reason }),
         }
 
-        // The wait for acks has used up the time of the drain, so none is left for calls in flight.
+        // Waiting for acks used up the drain timeout, leaving no time for in-flight requests.
         if until <= now && !is_acked {
             return self.end_drain(now);
         }
@@ -432,7 +434,7 @@ impl Supervisor {
             }
             Ok(1) => "1 connection is open".to_owned(),
             Ok(count) => format!("{count} connections are open"),
-            Err(reason) => format!("its connections cannot be seen: {reason}"),
+            Err(reason) => format!("open connections cannot be counted: {reason}"),
         };
 
         let is_first_count = open.is_none();
@@ -485,11 +487,11 @@ impl Supervisor {
         self.deregister(now, termination);
     }
 
-    /// Deregisters the instance, after its program has ended or has failed to start.
+    /// Deregisters the instance after the child has exited or failed to start.
     fn deregister(&mut self, now: Elapsed, termination: Termination) {
         self.check_at = None;
         if self.desired != DesiredStatus::Absent {
-            // The exit is reported only if the program ended by itself, without being stopped.
+            // Only report the exit code if the child exited without being asked to.
             let status = match (&termination, &self.stop_reason) {
                 (Termination::Child(exit), None) => DesiredStatus::Exited(*exit),
                 _ => DesiredStatus::Absent,

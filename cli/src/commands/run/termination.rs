@@ -1,4 +1,4 @@
-//! How a program ended, and the resulting exit code of the supervisor.
+//! Maps the outcome of supervision to an exit code.
 
 use std::fmt;
 use std::process;
@@ -7,35 +7,35 @@ use std::time::Duration;
 use crate::error::{CliError, ErrorReason};
 use crate::output::format::format_duration;
 
-/// A shell adds this to the number of the signal that ended a program.
+/// Shells report death by signal as this value plus the signal number.
 const SIGNAL_EXIT_BASE: u8 = 128;
 
-/// How the program ended.
+/// The child's exit status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ChildExit {
     Code(u8),
     Signal(u8),
 }
 
-/// The reason why the registry rejected the instance.
+/// Why the registry rejected the instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Rejection {
-    /// The group is being torn down.
+    /// The registration isn't allowed, for example because the group is being torn down.
     Denied(String),
-    /// A name, number or address breaks a rule.
+    /// A name, number or address failed validation.
     Invalid(String),
 }
 
-/// How the supervision ended.
+/// Why supervision ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Termination {
-    /// The program ended.
+    /// The child exited, either on its own or after a shutdown signal.
     Child(ChildExit),
-    /// The program was stopped for the teardown of its group.
+    /// The child was stopped because its group was torn down.
     Retired,
-    /// The check did not pass in time.
+    /// No health check passed within the start timeout.
     NotReady(String),
-    /// The program could not be started.
+    /// The child couldn't be started.
     StartFailed(String),
     Rejected(Rejection),
 }
@@ -55,33 +55,33 @@ impl ChildExit {
 impl fmt::Display for ChildExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Code(code) => write!(f, "exited with {code}"),
-            Self::Signal(signal) => write!(f, "was ended by signal {signal}"),
+            Self::Code(code) => write!(f, "exited with code {code}"),
+            Self::Signal(signal) => write!(f, "was terminated by signal {signal}"),
         }
     }
 }
 
-// === impl Ending ===
+// === impl Termination ===
 
 impl Termination {
-    /// Creates the ending for a program whose check did not pass `timeout` the time to start.
+    /// Builds the outcome for a child that didn't pass a health check within `timeout`.
     pub(crate) fn not_ready(timeout: Duration, last_failure: Option<&str>) -> Self {
-        let last = last_failure.unwrap_or("no check ended");
+        let last = last_failure.unwrap_or("no check completed");
         let timeout = format_duration(timeout);
         Self::NotReady(format!(
-            "the check of the program did not pass within {timeout}: {last}"
+            "health check did not pass within {timeout}: {last}"
         ))
     }
 
-    /// Returns the exit code of the program.
+    /// Returns the child's exit code, or 0 after a teardown.
     ///
     /// # Errors
-    /// The supervision did not end with the program.
+    /// Fails if the child didn't start, never became ready or was rejected by the registry.
     pub(crate) fn into_exit_code(self) -> Result<process::ExitCode, CliError> {
         match self {
             Self::Child(exit) => Ok(process::ExitCode::from(exit.code())),
-            // The exit code of the program is replaced by 0. After any other code, a process
-            // manager would start the release again that was just torn down.
+            // A nonzero code would make the process manager restart the release that was just torn
+            // down.
             Self::Retired => Ok(process::ExitCode::SUCCESS),
             Self::NotReady(reason) => Err(CliError::new(ErrorReason::StartTimeout, reason)),
             Self::StartFailed(reason) => Err(CliError::new(ErrorReason::NotExecutable, reason)),

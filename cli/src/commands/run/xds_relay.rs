@@ -1,12 +1,12 @@
-//! Gives the gRPC clients of the program a way to the registry, without a bootstrap file.
+//! A local xDS relay that lets the child's gRPC clients work without a bootstrap file.
 //!
-//! A bootstrap must name the xDS address of the registry, and only the registry knows that address.
-//! The program must also start while the registry is away. So its bootstrap names a loopback port
-//! of this process, which relays each connection to a replica. This also lets the clients in Go and
-//! Java, which accept only one address, use all replicas.
+//! A bootstrap needs the registry's xDS address, which only the registry knows, yet the child must
+//! be able to start while the registry is down. The bootstrap therefore points to a loopback port
+//! that relays each connection to a replica. This also gives failover to the Go and Java clients,
+//! which only accept one address.
 //!
-//! A Unix socket does not work: gRPC for Python and Java would send its path as the authority of
-//! each request, which is not valid HTTP/2.
+//! A Unix socket wouldn't work, because gRPC for Python and Java sends its path as the
+//! `:authority`, which isn't valid HTTP/2.
 
 use std::env;
 use std::net::Ipv4Addr;
@@ -31,17 +31,17 @@ use crate::commands::xds;
 use crate::error::CliError;
 use crate::output::Output;
 
-/// The variables from which gRPC reads the path of its bootstrap, and the bootstrap itself.
+/// Tells gRPC where its bootstrap file is. [`CONTENT_VARIABLE`] provides the bootstrap inline.
 const FILE_VARIABLE: &str = "GRPC_XDS_BOOTSTRAP";
 const CONTENT_VARIABLE: &str = "GRPC_XDS_BOOTSTRAP_CONFIG";
 
-/// The time limit for a connection to one replica, with its TLS handshake.
+/// Per-replica connect timeout, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time between TCP keepalives, by which the relay notices that a machine is gone.
+/// TCP keepalive interval, used to detect dead hosts.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// The pause after a failed `accept`, for example while the process has too many open files.
+/// Backoff after a failed `accept`, such as when the process runs out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A running relay. Dropping it closes its connections.
@@ -56,17 +56,18 @@ struct Replicas {
     admin: AdminClient,
     credentials: Option<Credentials>,
     output: Output,
-    /// The xDS addresses of the replicas. They are fetched when the program first connects, so a
-    /// program without gRPC causes no request.
+    /// The replicas' xDS addresses. Fetched on the first connection, so a child that doesn't use
+    /// xDS never triggers the request.
     addresses: Vec<String>,
     has_warned: bool,
 }
 
 impl XdsRelay {
-    /// Starts the relay without contacting the registry. `None` if a bootstrap is set already.
+    /// Starts the relay without contacting the registry, or returns `None` if the environment
+    /// already provides a bootstrap.
     ///
     /// # Errors
-    /// The port cannot be opened.
+    /// Fails if the port can't be bound, or if the endpoints or certificate are invalid.
     pub(super) async fn start(
         global: &GlobalArgs,
         output: Output,
@@ -96,14 +97,14 @@ impl XdsRelay {
         }))
     }
 
-    /// The environment variable for the program.
+    /// Returns the environment variable that passes the bootstrap to the child.
     pub(super) fn variable(&self) -> (&'static str, String) {
         (CONTENT_VARIABLE, self.bootstrap.clone())
     }
 }
 
-/// Relays each connection to a replica. If no replica answers, the connection of the client is
-/// closed, and the client retries with a backoff.
+/// Relays each connection to a replica. If none is reachable, closes the connection so that the
+/// client retries with backoff.
 async fn serve(listener: TcpListener, mut replicas: Replicas) {
     let mut connections = JoinSet::new();
     loop {
@@ -111,13 +112,13 @@ async fn serve(listener: TcpListener, mut replicas: Replicas) {
             sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        // Remove the tasks of closed connections, or the set would grow without limit.
+        // Reap finished tasks so that the set doesn't grow without bound.
         while connections.try_join_next().is_some() {}
 
         if replicas.is_authorized(&client).await
             && let Some(mut replica) = replicas.connect().await
         {
-            // An error is ignored, because without this option small messages are only delayed.
+            // Best effort: without `TCP_NODELAY`, small messages are merely delayed.
             let _ = client.set_nodelay(true);
             connections.spawn(async move { copy_bidirectional(&mut client, &mut replica).await });
         }
@@ -125,9 +126,10 @@ async fn serve(listener: TcpListener, mut replicas: Replicas) {
 }
 
 impl Replicas {
-    /// Whether a client may use the relay. With TLS, a client acts with the certificate of the
-    /// instance. So the client must run as the same user as this process, who can read the key
-    /// anyway.
+    /// Returns whether `client` may use the relay.
+    ///
+    /// With TLS, relayed connections authenticate as the instance, so access is limited to this
+    /// process's user, who can already read the key.
     async fn is_authorized(&self, client: &TcpStream) -> bool {
         let (Ok(client_address), Ok(relay_address)) = (client.peer_addr(), client.local_addr())
         else {
@@ -137,8 +139,7 @@ impl Replicas {
             || connections::owner(client_address, relay_address).await == Some(geteuid().as_raw())
     }
 
-    /// Connects to any replica. Asks the registry for the addresses only if no known address
-    /// answers.
+    /// Connects to any replica, refreshing the address list only if no known address is reachable.
     async fn connect(&mut self) -> Option<ClientStream> {
         if let Some(stream) = self.connect_to_known().await {
             return Some(stream);
@@ -154,16 +155,15 @@ impl Replicas {
         if self.addresses.is_empty() && !self.has_warned {
             self.has_warned = true;
             self.output.warn(
-                "the program calls an xds: target, but no replica serves xDS. Start the replicas \
-                 with --xds IP:PORT",
+                "the application uses an xds: target, but no replica serves xDS. Start the \
+                 replicas with --xds IP:PORT",
             );
         }
         self.connect_to_known().await
     }
 
     async fn connect_to_known(&mut self) -> Option<ClientStream> {
-        // A replica that hangs still accepts connections, so with a fixed order every retry would
-        // reach the same hanging replica.
+        // A hung replica still accepts connections, so a fixed order could pick it on every retry.
         self.addresses.shuffle(&mut rand::rng());
         for address in &self.addresses {
             if let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT, self.connect_to(address)).await {

@@ -1,4 +1,4 @@
-//! Describes a snapshot file, or the data of a stopped replica.
+//! Summarizes a snapshot file or a stopped replica's data directory.
 
 use std::fmt::Write as _;
 
@@ -13,24 +13,23 @@ use trimtab_server::raft::entry::State;
 
 use crate::output::format::{format_count, format_time};
 
-/// The description of the registry state in a snapshot file or a data directory.
+/// Printable summary of a saved registry state.
 #[derive(Debug, Serialize)]
 pub(super) struct SnapshotInfo {
-    /// The file or directory.
     path: String,
     source: &'static str,
     cluster_id: String,
-    /// The id of the replica that the state comes from.
+    /// ID of the replica that the state came from.
     replica: u64,
     index: u64,
     term: u64,
     unconfirmed_entries: u64,
-    /// The highest index that the replica knew to be committed. Only a data directory has it.
+    /// Highest index that the replica knew to be committed. Only set for data directories.
     #[serde(skip_serializing_if = "Option::is_none")]
     commit_index: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     snapshot_index: Option<u64>,
-    /// When the snapshot was saved. Only a snapshot file has this field and the next two.
+    /// When the snapshot was saved. Like `version` and `bytes`, only set for snapshot files.
     #[serde(skip_serializing_if = "Option::is_none")]
     saved_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -41,7 +40,7 @@ pub(super) struct SnapshotInfo {
     services: u64,
     groups: u64,
     instances: u64,
-    /// Only for a data directory: the damaged file, and the damage.
+    /// Describes any damaged file in the data directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     damage: Option<String>,
 }
@@ -76,7 +75,7 @@ impl SnapshotInfo {
         .with_damage(directory.damage.as_ref())
     }
 
-    /// Adds the damage of the data directory that the state was read from.
+    /// Records any damage found in the source data directory.
     pub(super) fn with_damage(self, damage: Option<&Damage>) -> Self {
         let text =
             |damage: &Damage| format!("{} is damaged ({})", damage.path.display(), damage.reason);
@@ -123,25 +122,24 @@ impl SnapshotInfo {
         }
     }
 
-    /// Returns warnings about changes that may be missing, or that may be present without a
-    /// confirmation.
+    /// Returns warnings if the state may be missing changes or include uncommitted ones.
     pub(super) fn warnings(&self) -> Vec<String> {
         let damage = self
             .damage
             .iter()
-            .map(|damage| format!("{damage}: no replica starts from this directory"));
+            .map(|damage| format!("{damage}: a replica cannot start from this directory"));
         let state = match (self.source, self.unconfirmed_entries) {
             ("damaged_directory", _) => vec![format!(
-                "the log is damaged after entry {}: the changes after it are missing",
+                "the log is damaged after entry {}, so later changes are missing",
                 self.index
             )],
             ("replica", _) => {
-                vec!["no quorum confirmed this state: the latest changes may be missing".to_owned()]
+                vec!["this state was saved without a quorum, so the latest changes may be missing".to_owned()]
             }
             (_, 0) => Vec::new(),
             (_, unconfirmed) => vec![format!(
-                "{} at the end of the log {} not confirmed when the replica stopped, and {} in \
-                 the state: a change whose outcome was unknown may be in effect",
+                "{} at the end of the log {} unconfirmed when the replica stopped but {} \
+                 included, so a change with an unknown outcome may be in effect",
                 entries(unconfirmed),
                 if unconfirmed == 1 { "was" } else { "were" },
                 if unconfirmed == 1 { "is" } else { "are" },
@@ -150,12 +148,12 @@ impl SnapshotInfo {
         damage.chain(state).collect()
     }
 
-    /// Returns the size of the state, for example `2 services, 3 groups, 120 instances`.
+    /// Summarizes the contents, such as `2 services, 3 groups, 120 instances`.
     pub(super) fn contents(&self) -> String {
         contents(self.services, self.groups, self.instances)
     }
 
-    /// Formats one line for each value.
+    /// Renders the summary with one field per line.
     pub(super) fn to_text(&self) -> String {
         let mut text = String::new();
         let mut line = |name: &str, value: &str| {
@@ -169,7 +167,7 @@ impl SnapshotInfo {
             _ => "data directory of a stopped replica",
         };
         line("path", &self.path);
-        line("what", description);
+        line("type", description);
         line("cluster", &self.cluster_id);
         line("replica", &self.replica.to_string());
         let last = format!("index {}, term {}", self.index, self.term);
@@ -198,7 +196,7 @@ impl SnapshotInfo {
             .collect();
         let members = members.join(", ");
         match self.snapshot_index {
-            // Later changes of the members are in the log, which is not read here.
+            // Later membership changes are only in the log and aren't reflected here.
             Some(index) => line("members", &format!("{members} (as of index {index})")),
             None => line("members", &members),
         }

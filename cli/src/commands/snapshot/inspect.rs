@@ -1,4 +1,4 @@
-//! `trimtab snapshot inspect`: describes a snapshot file, or the data of a stopped replica.
+//! `trimtab snapshot inspect`: summarizes a snapshot file or a stopped replica's data directory.
 
 use std::path::PathBuf;
 
@@ -11,8 +11,8 @@ use crate::error::CliError;
 use crate::output::Output;
 
 pub(super) const EXAMPLES: &str = "\
-The command reads and checks the whole file. To find the newest of several replicas, compare their
-last entries. The highest term is the newest. If the terms are equal, the highest index is.
+Reads and verifies the whole file. To find the most up-to-date replica, compare their last entries:
+pick the highest term, and break ties with the highest index.
 
 Examples:
   trimtab snapshot inspect registry.snap
@@ -21,11 +21,11 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(super) struct InspectArgs {
-    /// The snapshot file, or - for stdin
+    /// Snapshot file, or - for stdin
     #[arg(required_unless_present = "data_dir", conflicts_with = "data_dir")]
     file: Option<PathBuf>,
 
-    /// Inspect the data directory of a stopped replica instead
+    /// Inspect a stopped replica's data directory instead of a file
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 }
@@ -37,7 +37,7 @@ pub(super) fn run(args: &InspectArgs, output: Output) -> Result<(), CliError> {
             SnapshotInfo::file(file.display().to_string(), &snapshot)
         }
         (None, directory) => {
-            // The command line requires one of the two.
+            // clap guarantees that `--data-dir` is set when no file is given.
             let path = directory.clone().unwrap_or_default();
             let directory = StoppedReplica::read(&path).map_err(to_cli_error)?;
             SnapshotInfo::directory(path.display().to_string(), &directory)

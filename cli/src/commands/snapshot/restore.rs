@@ -1,5 +1,4 @@
-//! `trimtab snapshot restore`: creates the data directory of a new cluster with one replica, from a
-//! file.
+//! `trimtab snapshot restore`: creates a new single-replica cluster from a snapshot.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,14 +19,14 @@ use crate::error::{CliError, ErrorReason};
 use crate::output::Output;
 
 pub(super) const EXAMPLES: &str = "\
-The new cluster has one replica. Start it with `trimtab serve`. Never start replicas of the old
-cluster again: the two clusters refuse each other.
+Creates a single-replica cluster, which you then start with `trimtab serve`. Never restart the old
+cluster's replicas, because the two clusters reject each other.
 
-Restore on one machine only: each restore creates another cluster. Start the other replicas with
-empty directories and --join, and add them with `trimtab cluster add`.
+Each restore creates a separate cluster, so run it on only one machine. Start the other replicas
+with --join and an empty data directory, then add them with `trimtab cluster add`.
 
-Callers accept the restored routes because their revisions are increased by --bump-revision. To
-restore the same file a second time, use a larger --bump-revision.
+Revisions are increased by --bump-revision so that callers accept the restored routes. Use a larger
+value if you restore the same snapshot again.
 
 Examples:
   trimtab snapshot restore registry.snap --data-dir /var/lib/trimtab
@@ -36,36 +35,36 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(super) struct RestoreArgs {
-    /// The snapshot file, or - for stdin
+    /// Snapshot file, or - for stdin
     file: PathBuf,
 
-    /// The directory to create: new or empty
+    /// Data directory to restore into. Must be empty or not exist
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// The new replica's number in its cluster
+    /// ID for the new replica
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     id: u64,
 
-    /// The address at which others reach the new replica
+    /// Address at which peers and clients can reach the new replica
     #[arg(long, value_name = "HOST:PORT", default_value = DEFAULT_LISTEN)]
     advertise: String,
 
-    /// Added to all revisions. Must be more than the number of changes since the snapshot
+    /// Amount to add to all revisions. Must exceed the number of changes since the snapshot
     #[arg(long, value_name = "REVISIONS", default_value_t = REVISION_BUMP, value_parser = clap::value_parser!(u64).range(1..))]
     bump_revision: u64,
 
-    // Not a doc comment, because rustdoc would treat the bracket as a link.
+    // The help text isn't a doc comment because rustdoc would parse its brackets as a link.
     #[arg(
         long,
         value_name = "DURATION",
         value_parser = humantime::parse_duration,
-        help = "How long the new cluster waits for instances to register before it serves callers. Callers keep their last routes meanwhile [default: 15s]"
+        help = "How long the new cluster waits for instances to register before serving callers, \
+             which keep their last known routes until then [default: 15s]"
     )]
     settle_time: Option<Duration>,
 }
 
-/// The output after the restore.
 #[derive(Debug, Serialize)]
 struct RestoreReport {
     data_dir: String,
@@ -119,14 +118,17 @@ pub(super) fn run(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
     })?;
 
     output.note(&format!(
-        "start it: trimtab serve --id {} --advertise {} --data-dir {}",
+        "to start the replica: trimtab serve --id {} --advertise {} --data-dir {}",
         restored.replica, args.advertise, restored.data_dir
     ));
     output.note(
-        "do not restore on the other machines: each restore creates another cluster. Start them with empty directories and --join",
+        "start the other replicas with --join and an empty data directory. Don't restore on them \
+         too, because each restore creates a separate cluster",
     );
     output.note(
-        "with TLS, identities that were revoked after the snapshot have their rights again. Then revoke them: trimtab auth revoke IDENTITY. Old audit files list them: grep '\"revoke ' FILE",
+        "if you use TLS, identities revoked since the snapshot have regained access. Revoke them \
+         again with `trimtab auth revoke IDENTITY`. To find them in the old audit files: grep \
+         '\"revoke ' FILE",
     );
     Ok(())
 }

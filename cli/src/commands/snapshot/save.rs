@@ -1,4 +1,4 @@
-//! `trimtab snapshot save`: saves the state of the registry, or of a stopped replica, to a file.
+//! `trimtab snapshot save`: takes a snapshot of the running registry or a stopped replica.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -16,13 +16,13 @@ use crate::context::Context;
 use crate::error::CliError;
 
 pub(super) const EXAMPLES: &str = "\
-The file has every change that was confirmed before the command. The registry accepts changes
-meanwhile.
+The snapshot includes every change committed before the command started, and saving it doesn't block
+new changes. The file only appears once it is complete and verified.
 
-Without a quorum, stop a replica and save its --data-dir, which has its whole log. If it must keep
-running, use --allow-stale. The file appears only when it is complete and was checked.
+If the cluster has lost quorum, stop a replica and save its --data-dir, which contains its full log.
+If the replica must keep running, use --allow-stale.
 
-With - as the file, the snapshot goes to stdout and its description to stderr.
+If FILE is -, the snapshot is written to stdout and its summary to stderr.
 
 Examples:
   trimtab snapshot save registry.snap
@@ -31,25 +31,25 @@ Examples:
   trimtab snapshot save survivor.snap --endpoints 10.0.0.2:7070 --allow-stale
   trimtab snapshot save survivor.snap --data-dir /var/lib/trimtab";
 
-/// The default time to find a replica with a quorum. A replica without a quorum takes 3 seconds to
-/// answer.
+/// Default timeout for finding a replica with a quorum. Each replica without one takes 3 seconds to
+/// respond.
 const SAVE_DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub(super) struct SaveArgs {
-    /// The file to write, or - for stdout
+    /// Output file, or - for stdout
     file: PathBuf,
 
-    /// Overwrite an existing file, or write to a pipe or a device. A link is followed
+    /// Overwrite an existing file, or write to a pipe or device. Follows symlinks
     #[arg(long)]
     force: bool,
 
-    /// Without a quorum, save the state of the replica that answers. With --data-dir, save a
-    /// damaged log up to the damage. The latest changes may be missing
+    /// Allow a snapshot that may be missing recent changes, taken from a replica without a quorum
+    /// or, with --data-dir, from the intact part of a damaged log
     #[arg(long)]
     allow_stale: bool,
 
-    /// Read the data directory of a stopped replica instead of asking the registry
+    /// Read a stopped replica's data directory instead of contacting the registry
     #[arg(long, value_name = "DIR")]
     pub(super) data_dir: Option<PathBuf>,
 }
@@ -94,8 +94,7 @@ async fn from_registry(
     Ok(())
 }
 
-/// Writes the state in the data directory of a stopped replica to `target`. Returns the damage of
-/// the directory, if it has any.
+/// Writes a stopped replica's state to `target`, and returns any damage found in its directory.
 fn from_directory(
     directory: &Path,
     allow_stale: bool,

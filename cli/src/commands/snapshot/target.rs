@@ -1,4 +1,4 @@
-//! Where `trimtab snapshot save` writes: a file, stdout, a pipe or a device.
+//! Output destinations for `trimtab snapshot save`: a file, stdout, a pipe or a device.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, IsTerminal as _, Write};
@@ -11,12 +11,12 @@ use trimtab_server::raft::backup::file::SnapshotFile;
 use super::to_cli_error;
 use crate::error::{CliError, ErrorReason};
 
-/// The destination of a snapshot. The snapshot arrives there only after it was checked completely.
+/// A snapshot's destination, which receives nothing until the whole snapshot has been verified.
 #[derive(Debug)]
 pub(super) enum Target {
     File(AtomicFile),
-    /// Stdout, a pipe or a device. What was written to a stream cannot be read again or taken back,
-    /// so the snapshot is first collected and checked in memory.
+    /// Stdout, a pipe or a device. Streams can't be read back or rewound, so the snapshot is
+    /// buffered and verified in memory first.
     Stream {
         /// The path of the pipe or device, or `None` for stdout.
         path: Option<PathBuf>,
@@ -32,7 +32,7 @@ impl Target {
             return Self::stdout();
         }
 
-        // A pipe or a device must be written to in place. An atomic file would replace it.
+        // Write to pipes and devices in place, since an atomic rename would replace them.
         let is_special_file = existing.is_some_and(|metadata| !metadata.is_file());
         if force && is_special_file {
             return Ok(Self::Stream {
@@ -47,7 +47,7 @@ impl Target {
 
     fn stdout() -> Result<Self, CliError> {
         if io::stdout().is_terminal() {
-            let message = "a snapshot is binary data, and stdout is a terminal: name a file, or redirect stdout";
+            let message = "cannot write a binary snapshot to a terminal; specify a file or redirect stdout";
             return Err(CliError::new(ErrorReason::Rejected, message));
         }
         Ok(Self::Stream {
@@ -68,7 +68,7 @@ impl Target {
         Ok(())
     }
 
-    /// Checks that the snapshot can be read, and delivers it.
+    /// Verifies the snapshot and commits it to the destination.
     pub(super) fn finish(self) -> Result<SnapshotFile, BackupError> {
         match self {
             Self::File(file) => {
@@ -90,7 +90,7 @@ impl Target {
                         stdout.write_all(&content).and_then(|()| stdout.flush())
                     }
                 };
-                // A closed pipe is an error here: the backup is incomplete.
+                // Unlike elsewhere, a broken pipe is an error because it truncates the backup.
                 write_result.map_err(|source| BackupError::File {
                     action: "write",
                     path: name.to_owned(),
@@ -102,7 +102,7 @@ impl Target {
     }
 }
 
-/// Whether a file is the one that stdout writes to, as `/dev/stdout` is.
+/// Returns whether `file` is the same file as stdout, such as `/dev/stdout`.
 #[cfg(unix)]
 fn is_stdout(file: &Metadata) -> bool {
     use std::os::fd::AsFd as _;

@@ -1,4 +1,4 @@
-//! Shows all services on a terminal, the most urgent first.
+//! Renders the status of all services, most urgent first.
 
 use std::time::Duration;
 
@@ -14,18 +14,18 @@ use crate::output::rollout::has_ended;
 use crate::output::route::route_line;
 use crate::output::table::{BAD, Cell, DIM, NOTICE, PLAIN, Table, with_command, wrapped};
 
-/// The maximum number of alarms that are shown for one service.
+/// Maximum number of alarms to show per service.
 const ALARMS_SHOWN_MAX: usize = 3;
 
-/// A rollout is shown for this time after its end.
+/// How long a finished rollout stays in the overview.
 const RECENT_ROLLOUT_WINDOW: Duration = Duration::from_secs(3_600);
 
-/// All services, or only the services that had instances within the last day.
+/// The services to display. Unless `--all` is set, excludes those with no instances for a day.
 #[derive(Debug, Serialize)]
 pub(super) struct Listing {
     #[serde(flatten)]
     overview: DescribeAllResponse,
-    /// The number of services that are left out.
+    /// Number of services excluded.
     hidden: usize,
 }
 
@@ -45,7 +45,7 @@ impl Listing {
         Self { overview, hidden }
     }
 
-    /// The alarms of the registry and of the listed services.
+    /// Returns the registry's alarms, followed by those of the listed services.
     pub(super) fn alarms(&self) -> impl Iterator<Item = &Alarm> {
         let service_alarms = self
             .overview
@@ -58,8 +58,8 @@ impl Listing {
     pub(super) fn text(&self) -> String {
         let mut text = alarm::list(&self.overview.alarms);
 
-        // The table is rendered as a whole so that its columns align. The rollout and the alarms of
-        // each service are then inserted below its row.
+        // Render the whole table first so that its columns align, then insert each service's
+        // rollout and alarms below its row.
         let rendered = self.table().render();
         let mut lines = rendered.split_inclusive('\n');
         text.extend(lines.next());
@@ -80,7 +80,7 @@ impl Listing {
 
     fn table(&self) -> Table {
         let mut table = Table::new(&[
-            "SERVICE", "ROUTE", ">READY", ">CALLS", ">ERRORS", ">LATENCY", ">CALLERS",
+            "SERVICE", "ROUTE", ">READY", ">REQUESTS", ">ERRORS", ">LATENCY", ">CALLERS",
         ]);
         for status in &self.overview.services {
             let style = match status.health() {
@@ -116,7 +116,7 @@ impl Listing {
         table
     }
 
-    /// Names the services whose route must be changed, for example after a restore.
+    /// Renders a note listing the services that need rerouting, such as after a restore.
     fn lost_groups(&self) -> String {
         let lost: Vec<&str> = self
             .overview
@@ -132,15 +132,14 @@ impl Listing {
         }
 
         let text = format!(
-            "services whose route names a group without a ready instance: {}. To see which groups \
-             can replace them:",
+            "services routed to a group with no ready instances: {}. To find replacement groups:",
             lost.join(", ")
         );
         with_command("note:", NOTICE, &text, "trimtab reroute --dry-run")
     }
 }
 
-/// Shows the recent rollout of a service, and its first alarms.
+/// Renders a service's recent rollout and its first few alarms.
 fn lines_below_row(status: &DescribeResponse) -> String {
     let mut text = String::new();
     if let Some(rollout) = &status.rollout
@@ -149,8 +148,8 @@ fn lines_below_row(status: &DescribeResponse) -> String {
         text.push_str(&rollout_line("  ", rollout));
     }
 
-    // An alarm with a likely cause in another service is only a symptom, and is left out. The row
-    // of this service already shows the failures, and stands below the alarm of the cause.
+    // Omit alarms that are symptoms of another service's failure. This service's row already shows
+    // the errors and is listed under the likely cause.
     let alarms: Vec<_> = status
         .alarms
         .iter()
@@ -184,7 +183,7 @@ mod tests {
     fn plain(services: Vec<DescribeResponse>, all: bool) -> String {
         let overview = DescribeAllResponse {
             services,
-            alarms: vec![alarm("replica 3 does not answer")],
+            alarms: vec![alarm("replica 3 is unreachable")],
             ..DescribeAllResponse::default()
         };
         let text = Listing::new(overview, all).text();
@@ -223,7 +222,7 @@ mod tests {
 
     #[test]
     fn services_with_alarms_come_first() {
-        let mut down = named("zebra", ServiceHealth::Down, 0, &["all calls fail"]);
+        let mut down = named("zebra", ServiceHealth::Down, 0, &["all requests are failing"]);
         down.groups[0].is_lost = true;
         let services = vec![
             gone(Duration::from_secs(10_800)),
@@ -234,16 +233,16 @@ mod tests {
         assert_eq!(
             plain(services, false),
             "\
-alarm: replica 3 does not answer
-SERVICE  ROUTE               READY    CALLS  ERRORS  LATENCY      CALLERS
-zebra    v41 99%, v42 1%       0/0  1,000/s   0.50%        -  1,203/1,204
-  alarm: all calls fail
-pay      v41 99%, v42 1%     12/12  1,000/s   0.50%        -  1,203/1,204
+alarm: replica 3 is unreachable
+SERVICE  ROUTE               READY  REQUESTS  ERRORS  LATENCY      CALLERS
+zebra    v41 99%, v42 1%       0/0   1,000/s   0.50%        -  1,203/1,204
+  alarm: all requests are failing
+pay      v41 99%, v42 1%     12/12   1,000/s   0.50%        -  1,203/1,204
   alarm: v44 fails
-web      v41 99%, v42 1%     12/12  1,000/s   0.50%        -  1,203/1,204
-cart     v41 99%, v42 1%  gone 3 h  1,000/s   0.50%        -          0/0
-note: services whose route names a group without a ready instance: zebra. To see
-      which groups can replace them: trimtab reroute --dry-run
+web      v41 99%, v42 1%     12/12   1,000/s   0.50%        -  1,203/1,204
+cart     v41 99%, v42 1%  gone 3 h   1,000/s   0.50%        -          0/0
+note: services routed to a group with no ready instances: zebra. To find
+      replacement groups: trimtab reroute --dry-run
 "
         );
     }

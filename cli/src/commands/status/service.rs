@@ -1,5 +1,4 @@
-//! Shows one service on a terminal: its alarms, its groups, and callers that do not use this client
-//! library.
+//! Renders one service's alarms, groups, problem instances and third-party callers.
 
 use std::cmp::Reverse;
 use std::time::{Duration, SystemTime};
@@ -19,11 +18,13 @@ use crate::output::table::{
 };
 use crate::output::{alarm, route, rules};
 
-/// The maximum number of instances or statuses in one list.
+/// Maximum number of entries in each list of instances or response statuses.
 const LIST_LENGTH_MAX: usize = 5;
 
-/// Shows the status of a service. `all` also shows the stopped groups that are hidden by default.
-/// `uses_tls` says whether this command connects with TLS.
+/// Renders a service's status.
+///
+/// `all` includes stopped groups that are hidden by default, and `uses_tls` is whether this command
+/// connects over TLS.
 pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> String {
     header(status)
         + &groups(status, all)
@@ -34,7 +35,7 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
         + &third_party_callers(status, uses_tls)
 }
 
-/// Shows the route, the rollout, the callers and the alarms.
+/// Renders the route, rollout, caller summary and alarms.
 fn header(status: &DescribeResponse) -> String {
     let route = format!(
         "{}, revision {}, route set by revision {}",
@@ -59,7 +60,7 @@ fn header(status: &DescribeResponse) -> String {
     text
 }
 
-/// Shows the table of the groups, and the notes below it.
+/// Renders the group table and its notes.
 fn groups(status: &DescribeResponse, all: bool) -> String {
     let shown: Vec<_> = if all {
         status.groups.iter().collect()
@@ -71,7 +72,7 @@ fn groups(status: &DescribeResponse, all: bool) -> String {
 
     if status.no_instance_requests > 0 {
         let note = format!(
-            "calls that failed because no instance accepted them, not in the table: {}",
+            "failed requests that no instance accepted (not in the table): {}",
             format_count(status.no_instance_requests)
         );
         text.push_str(&wrapped("note:", NOTICE, &note));
@@ -84,9 +85,10 @@ fn groups(status: &DescribeResponse, all: bool) -> String {
     for group in shown {
         if let Some(within) = group.streams_end_within() {
             let note = format!(
-                "{} is being torn down: its instances are told to stop after its {} in flight, in {} at the latest",
+                "{} is being torn down: waiting for {} to complete, for up to {}, before \
+                 stopping its instances",
                 group.name,
-                pluralize(format_count(group.in_flight), "call"),
+                pluralize(format_count(group.in_flight), "in-flight request"),
                 format_duration(within)
             );
             text.push_str(&wrapped("note:", NOTICE, &note));
@@ -117,10 +119,10 @@ fn callers(status: &DescribeResponse) -> String {
             .is_some_and(|profile| profile.lacks_load_reports)
     });
     let unreported = if status.totals.is_some_and(|totals| totals.is_scraped) {
-        "note: callers report nothing, so the calls are from the instances' metrics\n".to_owned()
+        "note: callers don't send load reports; showing data from instance metrics\n".to_owned()
     } else if let Some(caller) = non_reporting_caller {
         format!(
-            "note: {} callers report nothing. Their calls and failures are NOT counted here\n",
+            "note: {} callers don't send load reports, so their traffic is NOT counted\n",
             caller.kind
         )
     } else {
@@ -141,7 +143,7 @@ fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
         ">READY",
         ">INTENDED",
         ">OBSERVED",
-        ">CALLS",
+        ">REQUESTS",
         ">ERRORS",
         ">P50",
         ">P99",
@@ -171,8 +173,8 @@ fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
     table.render()
 }
 
-/// Returns the notes below the table of groups. They list the calls that have no column, and the
-/// groups whose latency is estimated or unknown.
+/// Renders notes on requests that the group table doesn't show, and on estimated or unknown
+/// latencies.
 fn request_notes(groups: &[&GroupStatus]) -> String {
     let list_groups = |item: fn(&GroupStatus) -> Option<String>| {
         let items: Vec<String> = groups.iter().filter_map(|group| item(group)).collect();
@@ -199,11 +201,11 @@ fn request_notes(groups: &[&GroupStatus]) -> String {
     });
 
     let notes = [
-        ("calls by rule or by name, not in OBSERVED", direct),
+        ("requests routed by rule or group name (not in OBSERVED)", direct),
         ("client errors, such as 4xx or NOT_FOUND", client_errors),
-        ("calls that found the group unreachable", unreachable),
-        ("~ is a mean, estimated from the calls in flight", estimated),
-        ("latency is unknown, because callers report none", unknown),
+        ("requests that could not reach the group", unreachable),
+        ("~ marks a mean latency estimated from in-flight requests", estimated),
+        ("latency not reported by callers", unknown),
     ];
     notes
         .iter()
@@ -212,7 +214,7 @@ fn request_notes(groups: &[&GroupStatus]) -> String {
         .collect()
 }
 
-/// Shows, for example, "3/4" or "gone 3 h".
+/// Formats a ready count such as "3/4", or "gone 3 h" if there are no instances.
 pub(super) fn ready_cell(ready: u32, instances: u32, gone_for: Option<Duration>) -> Cell {
     match gone_for {
         Some(gone_for) => Cell::styled(format!("gone {}", format_duration(gone_for)), DIM),
@@ -228,7 +230,7 @@ pub(super) fn ready_cell(ready: u32, instances: u32, gone_for: Option<Duration>)
     }
 }
 
-/// Lists the most frequent methods and statuses of the calls that did not succeed.
+/// Renders the most common unsuccessful responses, by method and status.
 fn statuses(status: &DescribeResponse) -> String {
     let mut entries: Vec<_> = status
         .groups
@@ -238,10 +240,10 @@ fn statuses(status: &DescribeResponse) -> String {
     if entries.is_empty() {
         return String::new();
     }
-    // Only the first entries are shown, so failures come first, and among them the most frequent.
+    // The list is truncated, so put failures first and then sort by frequency.
     entries.sort_by_key(|(_, entry)| Reverse((entry.is_failure, entry.requests)));
 
-    let mut table = Table::new(&["METHOD", "GROUP", "STATUS", ">CALLS", ">OF"]);
+    let mut table = Table::new(&["METHOD", "GROUP", "STATUS", ">REQUESTS", ">OUT OF"]);
     for (group, entry) in entries.into_iter().take(LIST_LENGTH_MAX) {
         table.row([
             entry.method.clone().into(),
@@ -255,7 +257,7 @@ fn statuses(status: &DescribeResponse) -> String {
     table.render()
 }
 
-/// Lists the instances with the most failed calls. The text is empty if no call failed.
+/// Renders the instances with the most errors, or nothing if there were none.
 fn failing_instances(status: &DescribeResponse) -> String {
     let mut failing: Vec<&InstanceDetail> = status
         .instances
@@ -281,8 +283,7 @@ fn failing_instances(status: &DescribeResponse) -> String {
     table.render()
 }
 
-/// Says why instances are not ready, and since when. The instances that have waited longest come
-/// first.
+/// Lists the instances that aren't ready and why, starting with the longest wait.
 fn not_ready(status: &DescribeResponse) -> String {
     let mut unready: Vec<_> = status
         .instances
@@ -304,8 +305,8 @@ fn not_ready(status: &DescribeResponse) -> String {
             format_duration(age.unwrap_or_default())
         );
         if !detail.not_ready_reason.is_empty() {
-            // The instance chose the text of the reason. Quoting escapes any control characters in
-            // it, which would otherwise reach the terminal.
+            // The reason is untrusted input from the instance. `{:?}` escapes any control
+            // characters before they reach the terminal.
             line += &format!(": {:?}", detail.not_ready_reason);
         }
         text += &wrapped("not ready:", NOTICE, &line);
@@ -321,7 +322,7 @@ fn not_ready(status: &DescribeResponse) -> String {
     text
 }
 
-/// Lists the instances that operators drained, with the command that ends the drain.
+/// Lists operator-drained instances, each with the command to undrain it.
 fn drained(status: &DescribeResponse, uses_tls: bool) -> String {
     let line = |drain: &DrainedInstance| {
         let id = &drain.instance_id;
@@ -330,22 +331,22 @@ fn drained(status: &DescribeResponse, uses_tls: bool) -> String {
         let absent = if drain.is_registered {
             ""
         } else {
-            " It is not registered now."
+            " It is not currently registered."
         };
         let until = drain.until().map_or_else(String::new, |until| {
             let left = until.duration_since(SystemTime::now()).unwrap_or_default();
-            format!(" Ends in {}.", format_duration(left))
+            format!(" The drain expires in {}.", format_duration(left))
         });
 
         let service = &status.service;
-        let text = format!("{id} was drained {when}{author}.{absent}{until} To end it:");
+        let text = format!("{id} was drained {when}{author}.{absent}{until} To undo:");
         let undrain = format!("trimtab instance undrain {service} {id}");
         with_command("note:", NOTICE, &text, &undrain)
     };
     status.drained.iter().map(line).collect()
 }
 
-/// Lists the callers that do not use this client library. The text is empty if there are none.
+/// Renders the callers that don't use the client crate, or nothing if there are none.
 fn third_party_callers(status: &DescribeResponse, uses_tls: bool) -> String {
     if status.third_party_callers.is_empty() {
         return String::new();
@@ -360,7 +361,7 @@ fn third_party_callers(status: &DescribeResponse, uses_tls: bool) -> String {
     ]);
     for caller in &status.third_party_callers {
         let ack_status = if !caller.nack_message.is_empty() {
-            Cell::styled("refused", BAD)
+            Cell::styled("rejected", BAD)
         } else if caller.revision < status.route_revision {
             Cell::styled("not yet", NOTICE)
         } else {
@@ -385,8 +386,8 @@ fn third_party_callers(status: &DescribeResponse, uses_tls: bool) -> String {
         more => format!("and {} more\n", format_count(more as u64)),
     };
 
-    // With TLS, the name of a caller ends with its identity. An operator needs the whole identity
-    // to revoke it, so names are shortened only without TLS.
+    // Don't truncate names under TLS. They end with the caller's identity, which an operator needs
+    // in full to revoke it.
     if !uses_tls {
         table.fit(1, 10);
     }
@@ -403,7 +404,7 @@ fn state_cell(state: GroupState) -> Cell {
     Cell::styled(state.to_string(), style)
 }
 
-/// The median latency, or the estimated mean if most calls have no reported latency.
+/// Formats the median latency, or an estimated mean if most requests have no reported latency.
 fn median_cell(group: &GroupStatus) -> Cell {
     match group.latency_estimate() {
         Some(mean) => format!("~{}", format_latency(mean)).into(),
@@ -438,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn service_shows_what_is_wrong_and_each_group() {
+    fn service_shows_alarms_and_groups() {
         let shown = plain(&catalog(), false);
         assert_eq!(
             shown,
@@ -446,16 +447,16 @@ mod tests {
 catalog: v41 99%, v42 1%, revision 8815, route set by revision 8812
 1,203 of 1,204 callers use this route; observed over 10.0 s
 alarm: v42 fails
-GROUP  STATE   READY  INTENDED  OBSERVED  CALLS  ERRORS    P50    P99
-v41    active    4/4       99%       99%  990/s   0.00%  0.9ms  7.8ms
-v42    active    4/4        1%        1%   10/s  50.00%  0.9ms  7.8ms
-v43    dark      4/4        0%         -      -       -      -      -
+GROUP  STATE   READY  INTENDED  OBSERVED  REQUESTS  ERRORS    P50    P99
+v41    active    4/4       99%       99%     990/s   0.00%  0.9ms  7.8ms
+v42    active    4/4        1%        1%      10/s  50.00%  0.9ms  7.8ms
+v43    dark      4/4        0%         -         -       -      -      -
 "
         );
     }
 
     #[test]
-    fn notes_name_client_errors_unreachable_calls_and_missing_latencies() {
+    fn notes_cover_client_errors_unreachable_groups_and_missing_latencies() {
         let mut status = catalog();
         for group in &mut status.groups {
             (group.latency_p50, group.latency_p99) = (None, None);
@@ -467,11 +468,11 @@ v43    dark      4/4        0%         -      -       -      -      -
         let shown = plain(&status, false);
         assert!(shown.contains("50.00%  ~800ms"), "{shown}");
         let notes = "\
-note: calls that failed because no instance accepted them, not in the table: 5
+note: failed requests that no instance accepted (not in the table): 5
 note: client errors, such as 4xx or NOT_FOUND: v41 10.00%
-note: calls that found the group unreachable: v42 1,200
-note: ~ is a mean, estimated from the calls in flight: v42
-note: latency is unknown, because callers report none: v41
+note: requests that could not reach the group: v42 1,200
+note: ~ marks a mean latency estimated from in-flight requests: v42
+note: latency not reported by callers: v41
 ";
         assert!(shown.ends_with(notes), "{shown}");
     }
@@ -483,7 +484,7 @@ note: latency is unknown, because callers report none: v41
         status.groups[0].requests = 1_234_567;
         status.groups[0].latency_p99 = Duration::from_secs(12).try_into().ok();
         status.alarms = vec![crate::testing::alarm(
-            &"no instance of v41 is ready: all calls go to v42. ".repeat(3),
+            &"v41 has no ready instances: all traffic goes to v42. ".repeat(3),
         )];
         status.settles_within = Duration::from_secs(5).try_into().ok();
         status.groups[0].observed_basis_points = None;
@@ -509,7 +510,7 @@ note: latency is unknown, because callers report none: v41
     }
 
     #[test]
-    fn callers_without_our_client_are_listed_with_how_far_they_are() {
+    fn third_party_callers_are_listed_with_ack_status() {
         let caller = |kind: &str, name: &str, revision, nack_message: &str| ThirdPartyCaller {
             part_of: String::new(),
             caller_id: String::new(),
@@ -534,7 +535,7 @@ note: latency is unknown, because callers report none: v41
             plain,
             "\
 OTHER CALLERS  NAME                      REPLICA  REVISION  THIS ROUTE
-envoy 1.40     edge                            2      8700  refused
+envoy 1.40     edge                            2      8700  rejected
 DNS            answers are kept for 5 s        2      8800  not yet
 gRPC Go 1.80   web-1                           2      8812  yes
 and 1,000 more

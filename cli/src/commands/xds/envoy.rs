@@ -1,4 +1,4 @@
-//! The bootstrap configuration of Envoy.
+//! Generates Envoy's bootstrap configuration.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,69 +20,70 @@ use crate::error::{CliError, ErrorReason};
 /// The name of the Envoy cluster that contains the replicas.
 const REGISTRY: &str = "trimtab-registry";
 
-/// The name of a second cluster with the same replicas, to which Envoy sends the statistics of
-/// calls. It is separate so that a replica that hangs on these reports delays no route.
+/// The Envoy cluster for exporting request statistics. It contains the same replicas as
+/// [`REGISTRY`], but is separate so that a stalled export can't delay route updates.
 const REPORTS: &str = "trimtab-reports";
 
 const CONNECTIONS_DEFAULT: u32 = 50_000;
 
 #[derive(Debug, Default, PartialEq, Args)]
-#[command(next_help_heading = "Options for Envoy")]
+#[command(next_help_heading = "Envoy options")]
 pub(super) struct EnvoyArgs {
-    /// The address that Envoy listens on. It routes by the Host of each request (catalog,
-    /// catalog.trimtab)
+    /// Address for Envoy to listen on. Requests are routed by their Host header, such as catalog or
+    /// catalog.trimtab
     #[arg(long, value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
-    /// Be the gateway of a Kubernetes namespace: route only to its services, also by the DNS names
-    /// of their Services
+    /// Act as a Kubernetes namespace's gateway, routing only to its services and also accepting
+    /// their Kubernetes DNS names
     #[arg(long, value_name = "SOURCE/NAMESPACE", value_parser = namespace, requires = "listen")]
     #[arg(conflicts_with_all = ["services", "group_names", "static_listener", "sticky_header", "sticky_cookie"])]
     gateway: Option<String>,
-    /// A second address of a gateway, for an ingress. It serves only the names of --host
+    /// Additional gateway address for ingress traffic, which only serves the names given by --host
     #[arg(long, value_name = "IP:PORT", requires = "gateway")]
     ingress_listen: Option<SocketAddr>,
-    /// Let the Host GROUP.SERVICE reach that group, also a dark one. Not for the internet
+    /// Route the host GROUP.SERVICE to that group, even if it's dark. Don't use on public listeners
     #[arg(long)]
     group_names: bool,
-    /// Put the listener into the file, so that you can edit it, for example to add TLS
+    /// Include the listener in the file so that you can customize it, for example to add TLS
     #[arg(long, requires = "listen")]
     static_listener: bool,
-    /// A public name of a service, such as shop=www.example.com. With one SERVICE, the name is
-    /// enough. Can be given several times
+    /// Public hostname for a service, such as shop=www.example.com. SERVICE is optional if there is
+    /// only one. Can be repeated
     #[arg(long = "host", value_name = "[SERVICE=]HOST", value_parser = |text: &str| per_service(text, name))]
     hosts: Vec<(Option<String>, String)>,
-    /// Answer 504 if the response headers take longer. Can be given several times [default: no
-    /// limit]
+    /// Return 504 if response headers don't arrive within this time. Can be repeated [default: no
+    /// timeout]
     #[arg(long = "response-timeout", value_name = "[SERVICE=]DURATION", value_parser = |text: &str| per_service(text, timeout))]
     response_timeouts: Vec<(Option<String>, Duration)>,
-    /// Refuse further connections of callers [default: 50000]
+    /// Maximum number of downstream connections [default: 50000]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_connections: Option<u32>,
-    /// Obey the header trimtab-bucket of callers on other machines. Not for the internet
+    /// Trust the trimtab-bucket header from remote callers. Don't use on public listeners
     #[arg(long, conflicts_with_all = ["sticky_header", "sticky_cookie"])]
     keep_bucket_header: bool,
-    /// Report all methods as one, so that no path reaches the registry
+    /// Aggregate all methods in reports, so that request paths aren't sent to the registry
     #[arg(long, requires = "listen")]
     no_methods: bool,
-    /// Read no response body for a rollout. It then compares only headers, and no name of a field
-    /// reaches the registry
+    /// Don't inspect response bodies, so that field names aren't sent to the registry. Canary
+    /// analysis then only compares response headers
     #[arg(long, requires = "listen")]
     no_bodies: bool,
-    /// Keep requests with the same value of this header on one release
+    /// Route requests with the same value for this header to the same release
     #[arg(long, value_name = "NAME", value_parser = name, conflicts_with = "sticky_cookie")]
     sticky_header: Option<String>,
-    /// Keep each browser on one release, by a cookie of this name that Envoy sets
+    /// Keep each browser on one release by setting a cookie with this name
     #[arg(long, value_name = "NAME", value_parser = name)]
     sticky_cookie: Option<String>,
-    /// The number of proxies before Envoy. It keeps their X-Forwarded-Proto [default: 0]
+    /// Number of trusted proxies in front of Envoy, whose X-Forwarded-Proto is preserved [default:
+    /// 0]
     #[arg(long, value_name = "N")]
     trusted_proxies: Option<u8>,
-    /// Where to write two files that Envoy needs with --tls. They have the paths of the certificate
-    /// [default: the directory of --tls]
+    /// Directory for the two SDS files that point Envoy to the --tls certificate [default: the
+    /// --tls directory]
     #[arg(long, value_name = "DIR")]
     pub(super) secrets: Option<PathBuf>,
-    /// The Unix socket of Envoy's admin interface. At a TCP address, each service could make it
-    /// reachable for callers
+    /// Unix socket for Envoy's admin interface. TCP isn't supported, because any service could
+    /// register that address and expose it to callers
     #[arg(long, value_name = "SOCKET")]
     admin: Option<PathBuf>,
 }
@@ -101,8 +102,8 @@ pub(super) fn bootstrap(
         "set_node_on_first_message_only": true,
         "grpc_services": [{ "envoy_grpc": {
             "cluster_name": REGISTRY,
-            // With its default backoff, Envoy would reconnect up to 30 seconds after the registry
-            // is back.
+            // Envoy's default backoff could delay reconnecting by up to 30 seconds after the
+            // registry recovers.
             "retry_policy": { "retry_back_off": { "base_interval": "0.5s", "max_interval": "4s" } },
         } }],
     });
@@ -164,9 +165,9 @@ pub(super) fn bootstrap(
     Ok(bootstrap)
 }
 
-/// Refuses a `--host` or `--response-timeout` for a service that this Envoy does not call.
+/// Rejects any `--host` or `--response-timeout` for a service that this Envoy doesn't route to.
 fn check_named_services(services: &[String], args: &EnvoyArgs) -> Result<(), CliError> {
-    // Without a list of services, Envoy calls all of them.
+    // An empty list means that Envoy routes to every service.
     if services.is_empty() {
         return Ok(());
     }
@@ -175,16 +176,17 @@ fn check_named_services(services: &[String], args: &EnvoyArgs) -> Result<(), Cli
     let in_timeouts = args.response_timeouts.iter().map(|(service, _)| service);
     for service in in_hosts.chain(in_timeouts).flatten() {
         if !services.contains(service) {
-            let message = format!("an option names {service}, which this Envoy does not call");
+            let message = format!("--host or --response-timeout refers to {service}, which this Envoy does not \
+                 route to");
             return Err(
-                CliError::new(ErrorReason::InvalidArgument, message).hint("add it to the services")
+                CliError::new(ErrorReason::InvalidArgument, message).hint("add it to the list of services")
             );
         }
     }
     Ok(())
 }
 
-/// Maps each public name of `--host`, in lower case, to its service.
+/// Maps each lowercased `--host` name to its service.
 fn services_by_host<'a>(
     services: &'a [String],
     args: &'a EnvoyArgs,
@@ -197,13 +199,13 @@ fn services_by_host<'a>(
             (Some(service), _) => service,
             (None, [only_service]) => only_service,
             (None, _) => {
-                return Err(invalid(format!("--host {host} names no service"))
-                    .hint(format!("write --host SERVICE={host}")));
+                return Err(invalid(format!("--host {host} does not specify a service"))
+                    .hint(format!("use --host SERVICE={host}")));
             }
         };
         if hosts.insert(host.to_ascii_lowercase(), service).is_some() {
             return Err(
-                invalid(format!("--host has {host} twice")).hint("give each name to one service")
+                invalid(format!("--host {host} is specified twice")).hint("each hostname can only map to one service")
             );
         }
     }
@@ -243,7 +245,7 @@ fn metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
         "trusted_proxies": args.trusted_proxies,
     });
 
-    // Options that are not set are left out of the file.
+    // Omit unset options from the file.
     if let Some(fields) = metadata.as_object_mut() {
         fields.retain(|_, value| ![json!(null), json!(false), json!({})].contains(value));
     }
@@ -276,8 +278,8 @@ fn connection_limit(args: &EnvoyArgs) -> Value {
     )
 }
 
-/// Returns the Envoy cluster for the statistics of calls. Each export goes to the next replica, and
-/// a replica that fails gets no exports for a while.
+/// Returns the Envoy cluster for request statistics. Exports are sent round-robin, and a failing
+/// replica is temporarily ejected.
 fn reports(servers: &Servers, tls: Option<&TlsFiles>) -> Value {
     let mut cluster = registry(REPORTS, servers, tls);
     cluster["outlier_detection"] = json!({ "consecutive_5xx": 1, "max_ejection_percent": 50 });
@@ -303,22 +305,22 @@ fn namespace(text: &str) -> Result<String, &'static str> {
 fn timeout(text: &str) -> Result<Duration, String> {
     let timeout = positive_duration(text).map_err(|error| error.to_string())?;
     if !(0.001..=86_400.0).contains(&timeout.as_secs_f64()) {
-        return Err("must be 1ms to 24h".to_owned());
+        return Err("must be between 1ms and 24h".to_owned());
     }
     Ok(timeout)
 }
 
-/// The name of a host, a header or a cookie.
+/// Validates a host, header or cookie name.
 fn name(text: &str) -> Result<String, String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if (1..=253).contains(&text.len()) && text.bytes().all(is_allowed) {
         return Ok(text.to_owned());
     }
-    Err("must be 1 to 253 of [A-Za-z0-9._-]".to_owned())
+    Err("must be 1 to 253 characters from [A-Za-z0-9._-]".to_owned())
 }
 
-/// The Envoy cluster of the replicas. If the connection to a replica breaks or gets no answer, the
-/// next stream goes to another replica.
+/// Returns an Envoy cluster containing the replicas. If a connection drops or stops responding, the
+/// next stream fails over to another replica.
 fn registry(name: &str, servers: &Servers, tls: Option<&TlsFiles>) -> Value {
     let endpoints: Vec<Value> = servers
         .0

@@ -1,11 +1,13 @@
-//! The bootstrap configuration of gRPC's own clients.
+//! Generates the bootstrap configuration for gRPC xDS clients.
 
 use serde_json::{Value, json};
 
 use super::Node;
 use super::tls::TlsFiles;
 
-/// The client uses `to_registry` for its connection to `target`, and `to_instances` for its calls.
+/// Builds a bootstrap for the xDS server at `target`.
+///
+/// `to_registry` and `to_instances` enable TLS for the respective connections.
 pub(super) fn bootstrap(
     node: &Node<'_>,
     target: &str,
@@ -20,8 +22,8 @@ pub(super) fn bootstrap(
         "xds_servers": [{
             "server_uri": target,
             "channel_creds": [credentials],
-            // With `ignore_resource_deletion`, a client keeps resources that the registry loses for
-            // a moment.
+            // `ignore_resource_deletion` keeps clients working if a resource briefly disappears
+            // from the registry.
             "server_features": ["xds_v3", "ignore_resource_deletion"],
         }],
         "node": {

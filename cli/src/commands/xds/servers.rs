@@ -1,4 +1,4 @@
-//! The xDS addresses of the replicas, for the configuration of clients.
+//! Discovers and formats the replicas' xDS addresses for bootstrap files.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -8,12 +8,12 @@ use tokio::net::lookup_host;
 use crate::context::Context;
 use crate::error::{CliError, ErrorReason};
 
-/// Hosts and ports. IPv6 hosts have no brackets.
+/// xDS `(host, port)` pairs. IPv6 hosts are stored without brackets.
 #[derive(Debug, Eq, PartialEq)]
 pub(super) struct Servers(pub(super) Vec<(String, u16)>);
 
 impl Servers {
-    /// Reads the addresses that the replicas report.
+    /// Fetches the xDS addresses that the replicas advertise.
     pub(super) async fn from_replicas(context: &Context) -> Result<Servers, CliError> {
         let status = context.admin.cluster_status().await?;
         let replicas = status.replicas.iter();
@@ -28,13 +28,14 @@ impl Servers {
             .collect();
 
         if addresses.is_empty() {
-            let message = "no replica answers xDS";
-            let hint = "start them with `trimtab serve --xds IP:PORT`, or name them with --servers";
+            let message = "no replica serves xDS";
+            let hint = "start the replicas with `trimtab serve --xds IP:PORT`, or specify their \
+                 addresses with --servers";
             return Err(CliError::new(ErrorReason::Rejected, message).hint(hint));
         }
         if !without_xds.is_empty() {
             context.output.warn(&format!(
-                "not in the bootstrap, as it cannot be reached or runs without --xds: replica {}",
+                "omitted replicas that are unreachable or running without --xds: {}",
                 without_xds.join(", ")
             ));
         }
@@ -51,18 +52,18 @@ impl Servers {
         };
         let servers = addresses.iter().map(|address| {
             parse(address).ok_or_else(|| {
-                let message = format!("--servers is {address:?}: expected HOST:PORT");
+                let message = format!("invalid --servers value {address:?}: expected HOST:PORT");
                 CliError::new(ErrorReason::InvalidArgument, message)
             })
         });
         Ok(Servers(servers.collect::<Result<_, _>>()?))
     }
 
-    /// Returns one URI for all replicas. With it, a gRPC client fails over from one replica to the
-    /// next. A second entry in its list of servers does not have this effect.
+    /// Returns a single target URI covering all replicas, since gRPC fails over within a target but
+    /// not between `xds_servers` entries.
     ///
-    /// The URI has one name, or addresses of one family. gRPC for Go and Java supports only `dns`,
-    /// and no list of addresses. For the other clients, several names are resolved here.
+    /// One server yields a `dns:` URI, the only kind that Go and Java support. Multiple servers are
+    /// resolved now and yield an `ipv4:` or `ipv6:` address list.
     pub(super) async fn target(&self) -> Result<String, CliError> {
         if let [(host, port)] = self.0.as_slice() {
             return Ok(if host.contains(':') {
@@ -75,9 +76,10 @@ impl Servers {
         let mut found = BTreeSet::new();
         for (host, port) in &self.0 {
             let addresses = lookup_host((host.as_str(), *port)).await.map_err(|error| {
-                let message = format!("cannot resolve {host}: {error}");
+                let message = format!("failed to resolve {host}: {error}");
                 CliError::new(ErrorReason::Failed, message)
-                    .hint("name the replicas by addresses, or all by one name, with --servers")
+                    .hint("set --servers to the replicas' IP addresses, or to one DNS name for all \
+                         of them")
             })?;
             found.extend(addresses);
         }
@@ -86,8 +88,7 @@ impl Servers {
 }
 
 fn uri(addresses: &BTreeSet<SocketAddr>) -> String {
-    // A URI can have addresses of only one family. IPv4 addresses sort first, so IPv4 is used if
-    // there is any such address.
+    // A URI can't mix address families. IPv4 sorts first, so it's preferred when available.
     let is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
     let same_family = addresses
         .iter()

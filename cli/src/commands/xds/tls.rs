@@ -1,5 +1,4 @@
-//! The TLS settings of clients that verify replicas and instances by themselves: they read the
-//! files of a directory.
+//! TLS configuration for xDS clients, which load the certificate files and verify peers themselves.
 
 use std::fs;
 use std::io::{self, Write};
@@ -14,28 +13,27 @@ use super::servers::Servers;
 use crate::args::GlobalArgs;
 use crate::error::{CliError, ErrorReason};
 
-/// The names under which the registry refers to the files, in the settings for connections to
-/// instances.
+/// This name and the secret names below must match those in the upstream TLS settings that the
+/// registry sends over xDS.
 const PROVIDER: &str = "trimtab";
 const CERTIFICATE_SECRET: &str = "trimtab-certificate";
 const CA_SECRET: &str = "trimtab-ca";
 
-/// The certificate of a client.
+/// Absolute paths to a client's certificate files.
 pub(super) struct TlsFiles {
     certificate: String,
     key: String,
     ca: String,
-    /// The directory with the secrets of Envoy.
+    /// Directory for Envoy's SDS secret files.
     pub(super) secrets: String,
-    /// What the URI in the certificate of each replica begins with. `None`: replicas are known by
-    /// their host names.
+    /// URI SAN prefix that identifies a replica, or `None` to verify replicas by hostname.
     replica_prefix: Option<String>,
 }
 
 impl TlsFiles {
-    /// Reads the certificate of `--tls`. Returns `None` if the client connects without TLS.
-    /// `secrets` is the directory for the secrets of Envoy, by default the directory of the
-    /// certificate.
+    /// Loads the `--tls` certificate, or returns `None` if TLS is disabled.
+    ///
+    /// `secrets` is the directory for Envoy's SDS files and defaults to the certificate directory.
     pub(super) fn from_flags(
         global: &GlobalArgs,
         secrets: Option<&Path>,
@@ -53,7 +51,7 @@ impl TlsFiles {
         let loaded = credentials.current();
         let identity = loaded.identity();
         let domain = identity.trust_domain();
-        // Only with the built-in roles is it known which URI the certificates of replicas have.
+        // The replicas' URI SANs are only predictable when the built-in roles are in use.
         let replica_prefix = RoleMapping::builtin(identity).and(domain);
 
         let path = |name: &str| -> io::Result<String> {
@@ -68,17 +66,17 @@ impl TlsFiles {
         })
     }
 
-    /// Returns the settings for connections of gRPC clients to the registry.
+    /// Returns the gRPC channel credentials for connecting to the registry.
     pub(super) fn channel_credentials(&self) -> Value {
         json!({ "type": "tls", "config": self.watched_files() })
     }
 
-    /// Returns the settings for connections of gRPC clients to instances.
+    /// Returns the gRPC certificate providers for connecting to instances.
     pub(super) fn certificate_providers(&self) -> Value {
         json!({ PROVIDER: { "plugin_name": "file_watcher", "config": self.watched_files() } })
     }
 
-    /// gRPC clients read the files again each minute.
+    /// Returns a gRPC file watcher configuration that reloads the certificate every minute.
     fn watched_files(&self) -> Value {
         json!({
             "certificate_file": self.certificate,
@@ -88,8 +86,7 @@ impl TlsFiles {
         })
     }
 
-    /// Writes a file for each secret of Envoy. Envoy reads renewed certificates only if such a file
-    /// has their paths.
+    /// Writes the SDS files, without which Envoy wouldn't reload renewed certificates.
     pub(super) fn write_secrets(&self) -> Result<(), CliError> {
         let certificate = json!({
             "certificate_chain": { "filename": self.certificate },
@@ -109,9 +106,9 @@ impl TlsFiles {
             let path = self.secret_path(name);
             let text = format!("{:#}\n", json!({ "resources": [secret] }));
             replace(Path::new(&path), &text).map_err(|error| {
-                let message = format!("cannot write {path}: {error}");
+                let message = format!("failed to write {path}: {error}");
                 CliError::new(ErrorReason::Failed, message)
-                    .hint("choose another directory for this file with --secrets")
+                    .hint("choose a writable directory with --secrets")
             })?;
         }
         Ok(())
@@ -129,7 +126,7 @@ impl TlsFiles {
         })
     }
 
-    /// Returns the settings for connections of Envoy to the registry.
+    /// Returns Envoy's TLS transport socket for connecting to the registry.
     pub(super) fn transport_socket(&self, Servers(servers): &Servers) -> Value {
         let names: Vec<Value> = match &self.replica_prefix {
             Some(prefix) => vec![json!({ "san_type": "URI", "matcher": { "prefix": prefix } })],
@@ -160,11 +157,12 @@ impl TlsFiles {
     }
 }
 
-/// Replaces a file atomically. The directory can belong to another user, who could put a symbolic
-/// link there. So the text goes to a newly created file, which is then renamed.
+/// Atomically replaces a file by writing a new one and renaming it.
+///
+/// This avoids following a symlink planted by another user who owns the directory.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     let new = path.with_extension("json.new");
-    // An earlier run may have left this file. If it cannot be removed, `create_new` fails.
+    // Clean up any leftover from an earlier run. If removal fails, `create_new` reports an error.
     let _ = fs::remove_file(&new);
     let mut file = fs::File::create_new(&new)?;
     file.write_all(text.as_bytes())?;

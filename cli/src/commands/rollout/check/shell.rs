@@ -1,4 +1,4 @@
-//! Runs the command of `--check` until it has an answer, and keeps the end of its output.
+//! Runs the `--check` command with retries, capturing the tail of its output.
 
 use std::io::{self, Write};
 use std::process::{ExitStatus, Stdio};
@@ -13,17 +13,17 @@ use trimtab_proto::v1::{Rollout, RolloutTarget};
 use crate::output::format::format_seconds;
 use crate::output::rollout::share;
 
-/// The exit code with which a command asks to be run again: `EX_TEMPFAIL` of sysexits.h.
+/// Exit code that requests a retry (`EX_TEMPFAIL` in sysexits.h).
 const EXIT_RETRY: i32 = 75;
 
-/// The exit codes of a shell for a command that is not executable, or not found.
+/// Shell exit codes for "not executable" and "not found".
 const EXIT_NOT_STARTED: [i32; 2] = [126, 127];
 
-/// The longest pause before a command runs again. If the step time is shorter, that is used.
+/// Maximum delay between retries. A shorter step time takes precedence.
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-/// How long output is read after the shell has ended. A process that the shell started may keep the
-/// pipe open, so the end of the output may never come.
+/// How long to keep reading output after the shell exits. EOF may never arrive if a background
+/// process inherited the pipe.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -36,11 +36,11 @@ pub(super) struct CheckResult {
 pub(super) enum Outcome {
     Passed,
     Failed(ExitStatus),
-    /// The check says nothing about the release. The text continues "the check at 5% ".
+    /// The check was inconclusive. The text completes a sentence starting with "the check at 5%".
     Unknown(String),
 }
 
-/// The process of a check. Dropping it stops the command.
+/// A running check process, which is terminated on drop.
 struct Shell(Child);
 
 pub(super) async fn run(command: String, rollout: Rollout) -> CheckResult {
@@ -65,7 +65,7 @@ pub(super) async fn run(command: String, rollout: Rollout) -> CheckResult {
         }
         Ok(Ok(status)) => Outcome::Failed(status),
         Ok(Err(error)) => Outcome::Unknown(format!("could not be started: {error}")),
-        Err(_) => Outcome::Unknown(format!("had no answer within {}", format_seconds(limit))),
+        Err(_) => Outcome::Unknown(format!("timed out after {}", format_seconds(limit))),
     };
     CheckResult {
         outcome,
@@ -82,8 +82,8 @@ async fn attempt(command: &str, rollout: &Rollout, output: &mut Vec<u8>) -> io::
         while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
             output.extend_from_slice(&buffer[..length]);
             output.drain(..output.len().saturating_sub(CHECK_OUTPUT_BYTES_MAX));
-            // The output goes to stderr, because stdout is reserved for the result. An error is
-            // ignored, because a closed stderr must not fail the check.
+            // Echo to stderr, since stdout is reserved for the result. A closed stderr must not
+            // fail the check.
             let _ = io::stderr().write_all(&buffer[..length]);
         }
     };
@@ -99,7 +99,7 @@ async fn attempt(command: &str, rollout: &Rollout, output: &mut Vec<u8>) -> io::
     shell.0.wait().await
 }
 
-/// Returns the variables that describe the step to the command.
+/// Returns the `TRIMTAB_ROLLOUT_*` environment variables for the current step.
 fn environment(rollout: &Rollout) -> Vec<(&'static str, String)> {
     let list = |field: fn(&RolloutTarget) -> String| {
         let values: Vec<String> = rollout.targets.iter().map(field).collect();
@@ -145,8 +145,8 @@ fn shell(command: &str, rollout: &Rollout) -> Command {
         .stdin(Stdio::null())
         .stdout(Stdio::piped());
 
-    // The command gets its own process group. Otherwise Ctrl-C would end it, and that would look
-    // like a failed check.
+    // Use a separate process group so that Ctrl-C doesn't kill the command, which would look like a
+    // failed check.
     #[cfg(unix)]
     shell.process_group(0);
     shell
@@ -157,10 +157,10 @@ impl Drop for Shell {
     fn drop(&mut self) {
         use rustix::process::{Pid, Signal, kill_process_group};
 
-        // A shell that has ended and was waited for has no id any more, and gets no signal.
+        // `id` returns `None` once the shell has been reaped, in which case no signal is sent.
         let id = self.0.id().and_then(|id| i32::try_from(id).ok());
         if let Some(group) = id.and_then(Pid::from_raw) {
-            // This fails if all processes of the group have ended.
+            // An error means that every process in the group has already exited.
             let _ = kill_process_group(group, Signal::TERM);
         }
     }

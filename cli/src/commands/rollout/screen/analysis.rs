@@ -1,4 +1,4 @@
-//! Shows the signals of one service: their answers, their metrics and their reasons.
+//! Renders one service's canary analysis: each signal's verdict, metrics and explanation.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use trimtab_proto::v1::{
 use crate::output::format::{format_count, format_duration};
 use crate::output::table::{BAD, Cell, DIM, GOOD, NOTICE, PLACEHOLDER, PLAIN, Table, wrapped};
 
-/// Longer names of groups do not fit into the heading of a column.
+/// Longest group name that fits in a column heading.
 const HEADING_CHARS_MAX: usize = 10;
 
-/// Lists the signals of a plan, each with what it compares and its threshold.
+/// Lists a plan's signals, with what each compares and its threshold.
 pub(in crate::commands::rollout) fn rules(signals: &[SignalRule]) -> String {
     let mut text = wrapped(
         "signals:",
         DIM,
-        "a canary is worse if it exceeds both the ratio to its control and the margin",
+        "a signal fails if the canary exceeds the control by both the ratio and the margin",
     );
     for SignalRule {
         name,
@@ -36,15 +36,15 @@ pub(in crate::commands::rollout) fn rules(signals: &[SignalRule]) -> String {
     text
 }
 
-/// Which signals a verdict shows with their values.
+/// Which signals to show metric values for.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(in crate::commands::rollout) enum Detail {
-    /// Only the signals that are worse or inconclusive.
+    /// Only failing and inconclusive signals.
     Relevant,
     All,
 }
 
-/// Shows the analysis of one target. The text is empty before the first interval is judged.
+/// Renders one target's analysis, which is empty until the first interval has been evaluated.
 pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) -> String {
     let Some(analysis) = &target.analysis else {
         return String::new();
@@ -72,34 +72,34 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
 
     let step = format!("AT {}", Percent::from_basis_points(analysis.basis_points));
     text += &table(&release_signals, &step, &headings);
-    // The signal `service` compares all calls with the baseline. It gets its own table, because
-    // under the names of the releases its values would be misread.
+    // The `service` signal compares all traffic with the baseline rather than the canary with the
+    // control, so it needs its own column headings.
     text += &table(
         &service_signals,
         &step,
-        &["ALL CALLS".to_owned(), "BASELINE".to_owned()],
+        &["ALL REQUESTS".to_owned(), "BASELINE".to_owned()],
     );
 
-    // A reason that the headline already has is not repeated. An empty problem is contained in any
-    // headline, so it is skipped too.
+    // Don't repeat a problem that's already in the headline. This also skips an empty problem,
+    // since every string contains the empty string.
     if !rollout.message.contains(&analysis.control_problem) {
         text += &wrapped("the control is worse:", BAD, &analysis.control_problem);
     }
     text += &reasons(&shown, &rollout.message);
 
-    text += &names(&collapsed, SignalVerdict::Pass, "passes:", GOOD);
-    text + &names(&collapsed, SignalVerdict::Skipped, "not judged:", DIM)
+    text += &names(&collapsed, SignalVerdict::Pass, "pass:", GOOD);
+    text + &names(&collapsed, SignalVerdict::Skipped, "skipped:", DIM)
 }
 
-/// Shows one row for each metric. `headings` name the columns of the two compared values. The text
-/// is empty without signals.
+/// Renders one row per metric, or nothing if `signals` is empty. `headings` label the two compared
+/// values.
 fn table(signals: &[&SignalResult], step: &str, headings: &[String; 2]) -> String {
     if signals.is_empty() {
         return String::new();
     }
 
     let [value, compared] = headings.each_ref().map(|heading| format!(">{heading}"));
-    let mut table = Table::new(&["SIGNAL", "ANSWER", step, &value, &compared, ">THRESHOLD"]);
+    let mut table = Table::new(&["SIGNAL", "VERDICT", step, &value, &compared, ">THRESHOLD"]);
     for signal in signals {
         let (verdict, style) = verdict_label(signal);
         let mut metrics = signal.metrics.iter().map(cells);
@@ -115,7 +115,7 @@ fn table(signals: &[&SignalResult], step: &str, headings: &[String; 2]) -> Strin
     table.render()
 }
 
-/// The reasons that are not in the `headline`. Signals with the same reason share a paragraph.
+/// Renders the explanations that aren't already in `headline`, merging identical ones.
 fn reasons(signals: &[&SignalResult], headline: &str) -> String {
     let mut paragraphs: Vec<(String, &SignalResult)> = Vec::new();
     for signal in signals
@@ -137,7 +137,7 @@ fn reasons(signals: &[&SignalResult], headline: &str) -> String {
         .collect()
 }
 
-/// One line with the names of the signals that have this answer. Empty if none has.
+/// Lists the signals with the given verdict, or returns an empty string if there are none.
 fn names(signals: &[&SignalResult], verdict: SignalVerdict, label: &str, style: Style) -> String {
     let names: Vec<&str> = signals
         .iter()
@@ -152,10 +152,10 @@ fn names(signals: &[&SignalResult], verdict: SignalVerdict, label: &str, style: 
 
 fn verdict_label(signal: &SignalResult) -> (&'static str, Style) {
     match signal.verdict() {
-        SignalVerdict::Pass => ("passes", GOOD),
+        SignalVerdict::Pass => ("pass", GOOD),
         SignalVerdict::Inconclusive => ("inconclusive", NOTICE),
-        SignalVerdict::Fail => ("WORSE", BAD),
-        SignalVerdict::Skipped => ("not judged", DIM),
+        SignalVerdict::Fail => ("fail", BAD),
+        SignalVerdict::Skipped => ("skipped", DIM),
         SignalVerdict::Unspecified => ("unknown", NOTICE),
     }
 }

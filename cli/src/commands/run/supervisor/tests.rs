@@ -1,4 +1,4 @@
-//! Tests the supervisor with random orders of events, and with the most important orders.
+//! Tests the supervisor against key shutdown sequences and randomized event orders.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU32;
@@ -19,7 +19,7 @@ const DRAIN: Duration = Duration::from_secs(10);
 const DELAY: Duration = Duration::from_secs(1);
 const STOP: Duration = Duration::from_secs(8);
 
-/// The additional time that the machine may take for an answer.
+/// Margin for the supervisor's grace period after the drain timeout.
 const SLACK: Duration = Duration::from_secs(1);
 
 fn config() -> SupervisorConfig {
@@ -37,13 +37,13 @@ fn config() -> SupervisorConfig {
     }
 }
 
-/// A supervisor with a simulated program, the time, and all effects so far.
+/// Drives a supervisor with a simulated child and clock, recording its effects.
 struct Fixture {
     supervisor: Supervisor,
     now: Elapsed,
     is_alive: bool,
     status: DesiredStatus,
-    /// Whether a check passed.
+    /// Whether any health check has passed.
     passed: bool,
     stop_requested_at: Option<Elapsed>,
     ended: Option<Termination>,
@@ -68,7 +68,7 @@ impl Fixture {
         fixture
     }
 
-    /// Like [`Fixture::new`], but its check has passed and it is registered.
+    /// Returns a fixture whose child is healthy and registered.
     fn serving() -> Self {
         let mut fixture = Self::new();
         fixture.check(true);
@@ -83,22 +83,22 @@ impl Fixture {
 
     fn execute(&mut self, effects: VecDeque<Effect>) {
         for effect in effects {
-            assert_eq!(self.ended, None, "{effect:?} after the end");
+            assert_eq!(self.ended, None, "{effect:?} after termination");
             match &effect {
                 Effect::Start => {
-                    assert!(!self.is_alive, "two at once");
+                    assert!(!self.is_alive, "child started twice");
                     assert_eq!(self.status, DesiredStatus::Absent);
-                    assert_eq!(self.stop_requested_at, None, "started after it was to stop");
+                    assert_eq!(self.stop_requested_at, None, "started after a stop request");
                     self.is_alive = true;
                 }
                 Effect::Check | Effect::CountConnections(_) | Effect::ReportCertificate(_) => {}
                 Effect::SetStatus(DesiredStatus::Exited(_)) => {
-                    assert!(!self.is_alive, "exited, but it runs");
+                    assert!(!self.is_alive, "exit reported for a running child");
                     self.status = DesiredStatus::Absent;
                 }
                 Effect::SetStatus(status) => {
                     if *status != DesiredStatus::Absent {
-                        assert!(self.is_alive, "{status:?} of one that is dead");
+                        assert!(self.is_alive, "{status:?} for a dead child");
                         let is_starting = matches!(status, DesiredStatus::Unready(_));
                         assert!(self.passed || is_starting, "{status:?} without a check");
                     }
@@ -107,7 +107,7 @@ impl Fixture {
                 Effect::Stop | Effect::Kill => assert!(self.is_alive),
                 Effect::Log(event) => self.logged.push(event.clone()),
                 Effect::Terminate(termination) => {
-                    assert!(!self.is_alive, "ended before the program");
+                    assert!(!self.is_alive, "terminated before the child exited");
                     assert_eq!(self.status, DesiredStatus::Absent);
                     self.ended = Some(termination.clone());
                 }
@@ -147,7 +147,7 @@ impl Fixture {
             assert_eq!(
                 self.status,
                 DesiredStatus::Absent,
-                "known to be dead, and not told"
+                "dead child was not deregistered"
             );
         }
     }
@@ -161,7 +161,7 @@ impl Fixture {
             } else {
                 0
             };
-            assert!(immediate_wakes < 4, "it does not come to rest");
+            assert!(immediate_wakes < 4, "supervisor is busy-looping");
             self.now = self.now.max(wake);
             self.step(Input::Tick);
         }
@@ -180,7 +180,7 @@ fn status(status: DesiredStatus) -> Effect {
 }
 
 #[test]
-fn callers_let_go_before_the_program_is_told_and_the_registry_forgets_it_last() {
+fn shutdown_drains_then_stops_then_deregisters() {
     let mut fixture = Fixture::serving();
     fixture.take();
     fixture.request_stop();
@@ -203,7 +203,7 @@ fn callers_let_go_before_the_program_is_told_and_the_registry_forgets_it_last() 
 }
 
 #[test]
-fn each_further_request_skips_one_wait() {
+fn each_additional_signal_skips_one_wait() {
     let mut fixture = Fixture::serving();
     fixture.request_stop();
     fixture.take();
@@ -221,7 +221,7 @@ fn each_further_request_skips_one_wait() {
 }
 
 #[test]
-fn neither_callers_nor_the_program_nor_the_registry_hold_up_the_end() {
+fn every_shutdown_phase_times_out() {
     let mut fixture = Fixture::serving();
     fixture.request_stop();
     fixture.take();
@@ -235,7 +235,7 @@ fn neither_callers_nor_the_program_nor_the_registry_hold_up_the_end() {
 }
 
 #[test]
-fn trouble_with_the_registry_is_told_once() {
+fn repeated_registry_errors_are_logged_once() {
     let mut fixture = Fixture::new();
     fixture.check(true);
     for _ in 0..3 {
@@ -260,14 +260,14 @@ fn registry_event() -> impl Strategy<Value = RegistryEvent> {
     prop_oneof![
         Just(RegistryEvent::Announced),
         Just(RegistryEvent::Registered),
-        Just(RegistryEvent::RegistrationFailed("away".into())),
-        Just(RegistryEvent::StatusUpdateFailed("away".into())),
+        Just(RegistryEvent::RegistrationFailed("unavailable".into())),
+        Just(RegistryEvent::StatusUpdateFailed("unavailable".into())),
         Just(RegistryEvent::Rejected(Rejection::Invalid(
             "service".into()
         ))),
         Just(RegistryEvent::Retired),
         Just(RegistryEvent::Drained(Ok(Vec::new()))),
-        Just(RegistryEvent::Drained(Err("away".into()))),
+        Just(RegistryEvent::Drained(Err("unavailable".into()))),
         Just(RegistryEvent::Deregistered(Ok(()))),
     ]
 }
@@ -284,9 +284,9 @@ fn action() -> impl Strategy<Value = Action> {
 }
 
 proptest! {
-    /// The function that executes the effects asserts what must never happen.
+    /// `Fixture::execute` also asserts the safety invariants on every effect.
     #[test]
-    fn whatever_happens_it_ends_in_time_once_asked(
+    fn shutdown_completes_in_time_after_any_event_sequence(
         actions in prop::collection::vec(action(), 0..60),
     ) {
         let mut fixture = Fixture::new();
