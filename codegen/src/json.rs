@@ -1,8 +1,7 @@
-//! Selects the serde attributes of the messages of the API. `proto/src/json.rs` describes the
-//! resulting JSON.
+//! Chooses serde attributes for the API's messages. See `proto/src/json.rs` for the resulting JSON.
 //!
-//! The attributes follow from the type and the name of a field. So a new field needs no entry
-//! here, unless it is an exception.
+//! Attributes are derived from each field's type and name, so only exceptions need to be listed
+//! here.
 
 use heck::{ToSnakeCase, ToUpperCamelCase};
 use prost_types::field_descriptor_proto::Type;
@@ -11,7 +10,7 @@ use tonic_prost_build::Builder;
 
 const PUBLIC: &str = "trimtab.v1";
 
-/// The packages that have a JSON form, each with its Rust module.
+/// Packages that serialize to JSON, and their Rust modules.
 pub(super) const PACKAGES: [(&str, &str); 2] = [
     (PUBLIC, "crate::v1"),
     ("trimtab.screens.v1alpha1", "crate::screens::v1alpha1"),
@@ -19,9 +18,9 @@ pub(super) const PACKAGES: [(&str, &str); 2] = [
 
 const NULL_IF_EMPTY: &str = r#"serialize_with = "crate::json::null_if_empty""#;
 
-/// Fields that do not follow the rules, with their serde attributes.
+/// Fields whose serde attributes override the defaults.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    // 0 or the empty string means "none".
+    // These fields use 0 or an empty string to mean "none".
     ("ConnectedClient.role", NULL_IF_EMPTY),
     ("InstanceDetail.capacity_override", NULL_IF_EMPTY),
     ("MassExpiry.via_replica", NULL_IF_EMPTY),
@@ -32,14 +31,14 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("StatusResponse.leader_id", NULL_IF_EMPTY),
     ("ThirdPartyCaller.nack_message", NULL_IF_EMPTY),
     ("View.canary", NULL_IF_EMPTY),
-    // The outer message only adds some fields to the inner one.
+    // Flattened because the outer message only adds a few fields to the inner one.
     ("AddReplicaResponse.members", "flatten"),
     ("GetRouteResponse.route", "flatten"),
     ("InstanceDetail.instance", "flatten"),
     ("PromoteReplicaResponse.members", "flatten"),
     ("ReadmitReplicaResponse.members", "flatten"),
     ("RemoveReplicaResponse.members", "flatten"),
-    // A policy has the same JSON as `trimtab_client::policy::Policy`.
+    // Match the JSON representation of `trimtab_client::policy::Policy`.
     (
         "OutlierPolicy.disabled",
         r#"rename = "enabled", serialize_with = "crate::json::negated""#,
@@ -48,17 +47,17 @@ const EXCEPTIONS: &[(&str, &str)] = &[
         "RoutePolicy.slow_start",
         r#"rename = "slow_start_ms", serialize_with = "crate::json::milliseconds_or_zero""#,
     ),
-    // These only make sense for the protobuf encoding.
+    // These checksums only apply to the protobuf encoding.
     ("GetRouteResponse.policy_checksum", "skip"),
     ("GetRouteResponse.rules_checksum", "skip"),
-    // It is empty in a decoded view.
+    // Always empty in a decoded view.
     ("View.shared_metadata", "skip"),
 ];
 
-/// Enums whose values are written with hyphens, as the flags of the command line take them.
+/// Enums that serialize in kebab case to match their CLI flag values.
 pub(super) const KEBAB_CASE: &[&str] = &["Balancing"];
 
-/// Messages and enums that the HTTP API also reads, in the same JSON.
+/// Messages and enums that the HTTP API also accepts as input.
 const DESERIALIZABLE: &[&str] = &[
     "CounterDirection",
     "CounterRule",
@@ -71,7 +70,7 @@ const DESERIALIZABLE: &[&str] = &[
     "SignalThreshold",
 ];
 
-/// Makes all types of the [`PACKAGES`] derive `Serialize`.
+/// Adds serde derives and attributes to every type in [`PACKAGES`].
 pub(super) fn derive(mut builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
     for (package, _) in PACKAGES {
         builder = builder.type_attribute(format!(".{package}"), "#[derive(serde::Serialize)]");
@@ -109,12 +108,12 @@ pub(super) fn derive(mut builder: Builder, descriptors: &FileDescriptorSet) -> B
 
     for (field, _) in EXCEPTIONS {
         let exists = fields.iter().any(|name| name == field);
-        assert!(exists, "EXCEPTIONS has {field}, which is not in the API");
+        assert!(exists, "EXCEPTIONS lists unknown field {field}");
     }
     builder
 }
 
-/// Names within the package, each with the content of its `#[serde()]`.
+/// Pairs of package-relative names and their `#[serde(...)]` arguments.
 #[derive(Default)]
 struct Attributes {
     types: Vec<(String, String)>,
@@ -122,7 +121,8 @@ struct Attributes {
 }
 
 impl Attributes {
-    /// Adds the types of a file or a message. `scope` is empty, or a message's name and a dot.
+    /// Adds the types declared in a file or message. `scope` is empty for a file, or `"Message."`
+    /// for a message.
     fn add_scope(
         &mut self,
         scope: &str,
@@ -169,11 +169,11 @@ impl Attributes {
             r#"rename_all = "snake_case""#
         };
         self.types.push((name.to_owned(), case.to_owned()));
-        // An unknown number becomes the first value. That value must not have a meaning.
+        // Unknown numbers decode as the first value, so that value must be a placeholder.
         let first = enumeration.value[0].name();
         assert!(
             first.ends_with("_UNSPECIFIED"),
-            "{name} starts with {first}, not with an _UNSPECIFIED value"
+            "the first value of {name} must end in _UNSPECIFIED, found {first}"
         );
         let mut unknown = r#"rename = "unknown""#.to_owned();
         if DESERIALIZABLE.contains(&name) {
@@ -183,7 +183,8 @@ impl Attributes {
     }
 }
 
-/// The content of the `#[serde()]` of a field, whose `path` is `Message.field`. May be empty.
+/// Returns the `#[serde(...)]` arguments for the field at `path` (`Message.field`), which may be
+/// empty.
 pub(super) fn attribute(path: &str, field: &FieldDescriptorProto) -> String {
     match EXCEPTIONS.iter().find(|(field, _)| *field == path) {
         Some((_, attribute)) => (*attribute).to_owned(),
@@ -191,7 +192,7 @@ pub(super) fn attribute(path: &str, field: &FieldDescriptorProto) -> String {
     }
 }
 
-/// The attribute of a field that is no exception. Empty if it needs none.
+/// Returns the serde arguments implied by a field's type and name, which may be empty.
 fn default_attribute(field: &FieldDescriptorProto) -> String {
     let with = |function: &str| format!(r#"serialize_with = "crate::json::{function}""#);
     let name = field.name();
@@ -211,7 +212,7 @@ fn default_attribute(field: &FieldDescriptorProto) -> String {
     }
 }
 
-/// The attribute that reads what [`default_attribute`] writes. Empty if the field needs none.
+/// Returns the deserialization counterpart of [`default_attribute`], which may be empty.
 fn deserialize_attribute(field: &FieldDescriptorProto) -> String {
     let with = |function: &str| format!(r#"deserialize_with = "crate::json::{function}""#);
     match (field.r#type(), field.type_name()) {
@@ -228,7 +229,7 @@ fn rust_path(type_name: &str) -> String {
         .find_map(|(package, module)| {
             Some((type_name.strip_prefix(&format!(".{package}."))?, module))
         })
-        .expect("a type of the API");
+        .expect("type should be in one of PACKAGES");
 
     let mut parts: Vec<&str> = name.split('.').collect();
     let name = parts.pop().unwrap_or_default().to_upper_camel_case();

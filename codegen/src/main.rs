@@ -1,11 +1,13 @@
-//! Writes the generated files of the tree: `cargo run -p trimtab-codegen`.
+//! Regenerates the repository's generated files. Run it with `cargo run -p trimtab-codegen`.
 //!
-//! These files are committed, so that a build of Trimtab needs no protocol compiler.
+//! The inputs are the `.proto` files and `openapi.toml`. The outputs are the Rust bindings, the
+//! gRPC reflection descriptors, `openapi.json`, and the alarm and HTTP API reference pages. They're
+//! checked in so that building Trimtab doesn't require `protoc`, and a test fails if they're stale.
 
 #![allow(
     clippy::expect_used,
     clippy::print_stdout,
-    reason = "it is a tool for contributors, whose only input is this source tree"
+    reason = "a development tool whose only input is this repository"
 )]
 
 mod json;
@@ -17,17 +19,17 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The content of each file, by its path from the root of the project.
+/// File contents, keyed by path relative to the repository root.
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
 fn main() {
     for (path, content) in outdated() {
-        fs::write(root().join(&path), content).expect("a writable file");
+        fs::write(root().join(&path), content).expect("failed to write generated file");
         println!("wrote {}", path.display());
     }
 }
 
-/// The generated files that differ from those in the tree.
+/// Generates every file and returns those that differ from the copy on disk.
 fn outdated() -> Files {
     let mut files = protos::files();
 
@@ -45,7 +47,7 @@ fn outdated() -> Files {
 
 fn root() -> &'static Path {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
-    package.parent().expect("the root of the project")
+    package.parent().expect("crate should be inside the repository")
 }
 
 fn read(path: &str) -> String {
@@ -59,7 +61,7 @@ mod tests {
         let outdated: Vec<_> = super::outdated().into_keys().collect();
         assert!(
             outdated.is_empty(),
-            "these files are outdated: {outdated:#?}\nto update them: cargo run -p trimtab-codegen"
+            "generated files are out of date: {outdated:#?}\nrun `cargo run -p trimtab-codegen`"
         );
     }
 }

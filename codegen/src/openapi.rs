@@ -1,5 +1,5 @@
-//! Generates `openapi.json` from the operations in `openapi.toml`, and from the messages of
-//! the API with their comments.
+//! Generates `openapi.json` from the operations in `openapi.toml` and the protobuf messages, whose
+//! comments become schema descriptions.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,16 +15,16 @@ use crate::protos::PROTO;
 
 const REFERENCE: &str = "#/components/schemas/";
 
-/// The comments of a file, by the path of their element in its descriptor.
+/// A `.proto` file's leading comments, keyed by descriptor path.
 struct Comments(HashMap<Vec<i32>, String>);
 
 pub(crate) fn description() -> Value {
     let source = crate::read("server/src/api/http/openapi.toml");
-    let source: Value = toml::from_str(&source).expect("valid TOML");
+    let source: Value = toml::from_str(&source).expect("failed to parse openapi.toml");
     let mut paths = json!({});
     for definition in source["operation"].as_array().expect("operations") {
-        let route = definition["route"].as_str().expect("a route");
-        let (method, path) = route.split_once(' ').expect("a method and a path");
+        let route = definition["route"].as_str().expect("operation should have a route");
+        let (method, path) = route.split_once(' ').expect("route should be `METHOD PATH`");
         paths[path][method.to_lowercase()] = operation(path, definition, &source);
     }
     let mut all = message_schemas();
@@ -41,7 +41,7 @@ pub(crate) fn description() -> Value {
 
 fn operation(path: &str, source: &Value, common: &Value) -> Value {
     let content = |media_type: &str, schema: Value| json!({media_type: {"schema": schema}});
-    let response = match source["response"].as_str().expect("a response") {
+    let response = match source["response"].as_str().expect("operation should have a response") {
         media_type if media_type.contains('/') => content(media_type, json!({})),
         message => content("application/json", reference(message)),
     };
@@ -61,7 +61,7 @@ fn operation(path: &str, source: &Value, common: &Value) -> Value {
         "parameters": in_path.chain(in_query).collect::<Vec<_>>(),
         "responses": {
             "200": {"description": "Success", "content": response},
-            "default": {"description": "An error", "content": error},
+            "default": {"description": "Error", "content": error},
         },
     });
     if source["body"].is_object() {
@@ -79,7 +79,7 @@ fn operation(path: &str, source: &Value, common: &Value) -> Value {
     operation
 }
 
-/// Adds the schemas that `value` refers to, and those that they refer to.
+/// Adds every schema that `value` references, directly or transitively, to `used`.
 fn add_referenced(value: &Value, all: &Map<String, Value>, used: &mut Map<String, Value>) {
     match value {
         Value::String(text) => {
@@ -100,7 +100,7 @@ fn add_referenced(value: &Value, all: &Map<String, Value>, used: &mut Map<String
 }
 
 fn message_schemas() -> Map<String, Value> {
-    let files = protox::compile(PROTO, [crate::root().join("proto")]).expect("valid .proto files");
+    let files = protox::compile(PROTO, [crate::root().join("proto")]).expect("failed to compile .proto files");
     let public = files.file.iter().filter(|file| {
         json::PACKAGES
             .iter()
@@ -128,7 +128,8 @@ fn message_schemas() -> Map<String, Value> {
     schemas
 }
 
-/// Adds the names of this message and of an inner one to `flattened`, if it has the fields of that.
+/// Returns a message's schema. Flattened fields are left out, and recorded in `flattened` as
+/// (outer, inner) message names to be merged later.
 fn message_schema(
     message: &DescriptorProto,
     comments: &Comments,
@@ -167,7 +168,7 @@ fn message_schema(
     comments.describe(&[4, index], schema)
 }
 
-/// `attribute` names the function of `proto/src/json.rs` that writes the field.
+/// Returns a field's schema, taking into account the serializer named in its serde `attribute`.
 fn field_schema(message: &DescriptorProto, field: &FieldDescriptorProto, attribute: &str) -> Value {
     let uses = |function: &str| attribute.contains(&format!("::{function}"));
     let map_of = |values: Value| json!({"type": "object", "additionalProperties": values});

@@ -1,4 +1,4 @@
-//! Generates the reference pages of the alarms and of the HTTP API.
+//! Generates the alarm and HTTP API reference pages.
 
 use std::fmt::Write;
 
@@ -8,15 +8,21 @@ use crate::read;
 
 const ALARMS: &str = "# Alarms
 
-Generated from `alarm.proto`. [Monitor Trimtab](../guides/monitoring.md#read-alarms) explains the severities.
-The alarms of services come first, then those of the registry.
+This page lists service alarms first, followed by alarms about the registry itself. See the
+[monitoring guide](../guides/monitoring.md#read-alarms) for what each severity means. The page is
+generated from `alarm.proto`.
 ";
 
-const PATHS: &str = "# HTTP paths
+const PATHS: &str = "# HTTP API reference
 
-Generated from `/openapi.json`, which also describes the responses. [The guide](../guides/http-api.md) has examples and errors.
+This page is generated from `/openapi.json`, which also contains the response schemas. See the
+[HTTP API guide](../guides/http-api.md) for examples and error handling.
 ";
 
+/// Renders the alarm reference from the `AlarmKind` comments.
+///
+/// Each comment must start with the severity and contain an `Action: ` line. An optional
+/// `See docs/PATH` line becomes a link.
 pub(crate) fn alarms() -> String {
     let proto = read("proto/trimtab/v1/alarm.proto");
     let (_, kinds) = proto.split_once("ALARM_KIND_UNSPECIFIED").expect("kinds");
@@ -49,7 +55,7 @@ pub(crate) fn http_paths(api: &Value) -> String {
             write!(page, "\n## `{method} {path}`\n\n{summary}.\n").expect("written");
             let rows = field_rows(api, operation);
             if !rows.is_empty() {
-                write!(page, "\n| field | type | meaning |\n|---|---|---|\n{rows}")
+                write!(page, "\n| Field | Type | Description |\n|---|---|---|\n{rows}")
                     .expect("written");
             }
         }
@@ -57,7 +63,7 @@ pub(crate) fn http_paths(api: &Value) -> String {
     page
 }
 
-/// A row for each field of the query or the body.
+/// Returns a Markdown table row for each query parameter and body field.
 fn field_rows(api: &Value, operation: &Value) -> String {
     let parameters = operation["parameters"].as_array().into_iter().flatten();
     let query = parameters.filter(|parameter| parameter["in"] == "query");
@@ -83,7 +89,8 @@ fn field_rows(api: &Value, operation: &Value) -> String {
     rows
 }
 
-/// Sorted, because the order of an object depends on a feature of `serde_json`.
+/// Returns an object's entries sorted by key, since `serde_json`'s own order depends on a Cargo
+/// feature.
 fn entries(object: &Value) -> Vec<(&str, &Value)> {
     let entries = object.as_object().into_iter().flatten();
     let mut entries = Vec::from_iter(entries.map(|(name, value)| (name.as_str(), value)));

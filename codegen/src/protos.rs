@@ -1,4 +1,4 @@
-//! Generates the Rust code of the protocols from the `.proto` files.
+//! Generates Rust bindings from the `.proto` files.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use tonic_prost_build::Builder;
 
 use crate::{Files, json, root};
 
-/// The `.proto` files of Trimtab's own protocols, and of the supported part of xDS.
+/// The `.proto` files for Trimtab's own protocols and the supported subset of xDS.
 pub(crate) const PROTO: &[&str] = &[
     "trimtab/v1/discovery_service.proto",
     "trimtab/v1/registration_service.proto",
@@ -28,12 +28,12 @@ pub(crate) const PROTO: &[&str] = &[
     "envoy/service/load_stats/v3/lrs.proto",
 ];
 
-/// The part of etcd's API that the benchmarks use. The load generator is only a client of it.
+/// The subset of etcd's API used by the benchmarks, which only need a client.
 const BENCH: &[&str] = &["etcd.proto"];
 
 pub(crate) fn files() -> Files {
-    // Maps are sorted by key, so that equal messages have equal bytes. The services are behind a
-    // feature, because crates without I/O use only the messages.
+    // `BTreeMap` makes the encoding deterministic. Clients and servers are feature-gated because
+    // the crates that do no I/O only need the messages.
     let builder = tonic_prost_build::configure()
         .btree_map(".")
         .client_mod_attribute(".", "#[cfg(feature = \"grpc\")]")
@@ -48,7 +48,7 @@ pub(crate) fn files() -> Files {
         "bench/src/backends/generated",
     ));
 
-    // Replicas serve these descriptors by gRPC reflection.
+    // Replicas serve these descriptors through gRPC reflection.
     let mut public = PROTO.to_vec();
     public.retain(|file| file.starts_with("trimtab/v1/"));
     let descriptors = compile("proto", &public).encode_to_vec();
@@ -56,10 +56,10 @@ pub(crate) fn files() -> Files {
     files
 }
 
-/// The descriptors have no comments. These stay in the `.proto` files.
+/// Compiles `protos` to descriptors, stripping comments to keep them out of the generated code.
 fn compile(include: &str, protos: &[&str]) -> FileDescriptorSet {
     let mut descriptors =
-        protox::compile(protos, [root().join(include)]).expect("valid .proto files");
+        protox::compile(protos, [root().join(include)]).expect("failed to compile .proto files");
     for file in &mut descriptors.file {
         file.source_code_info = None;
     }
@@ -67,19 +67,19 @@ fn compile(include: &str, protos: &[&str]) -> FileDescriptorSet {
 }
 
 fn generate(builder: Builder, descriptors: FileDescriptorSet, directory: &str) -> Files {
-    let output = tempfile::tempdir().expect("a temporary directory");
+    let output = tempfile::tempdir().expect("failed to create a temporary directory");
     builder
-        // With `Bytes`, views and log entries are shared instead of copied.
+        // `Bytes` lets views and log entries be shared without copying.
         .bytes(".")
         .out_dir(output.path())
         .compile_fds(descriptors)
-        .expect("generated code");
+        .expect("failed to generate bindings");
 
     fs::read_dir(output.path())
-        .expect("the temporary directory")
+        .expect("failed to list generated files")
         .map(|entry| {
-            let entry = entry.expect("a generated file");
-            let content = fs::read(entry.path()).expect("a generated file");
+            let entry = entry.expect("failed to list generated files");
+            let content = fs::read(entry.path()).expect("failed to read generated file");
             (Path::new(directory).join(entry.file_name()), content)
         })
         .collect()

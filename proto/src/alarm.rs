@@ -1,11 +1,11 @@
-//! The text of an alarm, for terminals and logs.
+//! Formats alarms for terminals and logs.
 
 use std::fmt;
 
 use crate::v1::{Action, Alarm};
 
 impl Alarm {
-    /// The message and its details, without a final period.
+    /// Returns the message followed by its details, without a final period.
     pub fn problem(&self) -> String {
         let mut text = self.message.clone();
         for sentence in &self.details {
@@ -14,7 +14,7 @@ impl Alarm {
         text
     }
 
-    /// The problem and the advice. It ends with a colon if there is an action.
+    /// Returns the problem followed by the advice, ending in a colon if the alarm has an action.
     pub fn explanation(&self) -> String {
         let colon = if self.action.is_some() { ":" } else { "" };
         match self.advice.as_str() {
@@ -23,7 +23,7 @@ impl Alarm {
         }
     }
 
-    /// The advice and the command line of the action. Empty if it has neither.
+    /// Returns the advice and the suggested command, or an empty string if there is neither.
     pub fn next_step(&self) -> String {
         match (self.advice.as_str(), &self.action) {
             (advice, None) => advice.to_owned(),
@@ -33,7 +33,7 @@ impl Alarm {
     }
 }
 
-/// The explanation, then the command line of the action.
+/// Formats the explanation, followed by the suggested command.
 impl fmt::Display for Alarm {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.explanation())?;
@@ -44,7 +44,7 @@ impl fmt::Display for Alarm {
     }
 }
 
-/// The command line that executes the action.
+/// Formats the action as a CLI command.
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.command)

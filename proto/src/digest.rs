@@ -1,6 +1,8 @@
-//! Digest of a view, which verifies deltas. `ViewDelta` in `view.proto` defines it.
+//! View digests, which callers use to verify deltas. See `ViewDelta` in `view.proto` for the
+//! specification.
 //!
-//! It is a sum, so a change only subtracts the old part and adds the new one.
+//! A digest is a sum of hashes, so it can be updated incrementally by subtracting the old part's
+//! hash and adding the new one.
 //!
 //! The set of hashed fields is frozen. An older client can't hash a field it doesn't know, so
 //! adding one here would make it reject deltas and fetch the full view after every change.
@@ -20,7 +22,7 @@ use crate::v1::{
     Group, GroupWeight, Instance, NamedValue, OutlierPolicy, Route, RoutePolicy, Rule, View,
 };
 
-/// Digest of a view without its instances.
+/// Returns the digest of a view, excluding its instances.
 pub fn head(view: &View) -> u64 {
     let groups = view.groups.iter().map(|group| Group {
         name: group.name.clone(),
@@ -40,7 +42,7 @@ pub fn head(view: &View) -> u64 {
     checksum(&head.encode_to_vec())
 }
 
-/// Digest of an instance.
+/// Returns the digest of an instance.
 pub fn instance(instance: &Instance) -> u64 {
     // A view can have thousands of instances, so encode their fields directly instead of copying.
     let mut bytes = Vec::with_capacity(instance.encoded_len());
@@ -74,7 +76,7 @@ pub fn instance(instance: &Instance) -> u64 {
     checksum(&bytes)
 }
 
-/// Digest of a complete view, as [`crate::view::decode`] returns it.
+/// Returns the digest of a complete view, in the form returned by [`crate::view::decode`].
 pub fn view(view: &View) -> u64 {
     view.instances
         .iter()
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_counts_and_the_order_of_instances_does_not() {
+    fn digest_depends_on_content_but_not_instance_order() {
         let whole = view(&sample());
         let mut other = sample();
         other.instances.reverse();
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_the_sum_that_the_contract_says() {
+    fn digest_matches_specification() {
         let head = b"\x0a\x07catalog\x10\x09\x2a\x00";
         let (a, b) = (b"\x0a\x01a", b"\x0a\x01b");
         let parts = [&head[..], &a[..], &b[..]];

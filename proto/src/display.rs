@@ -1,4 +1,4 @@
-//! The names of enum values in text for people, such as `rolled-back`.
+//! Human-readable names for enum values, such as `rolled-back`.
 
 use std::fmt;
 
@@ -16,7 +16,8 @@ macro_rules! display {
 
 display!(ChangeKind, GroupState, InstanceStatus, ReplicaRole);
 
-/// Converts the name of a value in the `.proto` file. `unspecified` is the name of the value 0.
+/// Converts a protobuf enum value's name to kebab case, dropping the prefix it shares with
+/// `unspecified`, the name of the zero value.
 fn name(value: &str, unspecified: &str) -> String {
     if value == unspecified {
         return "unknown".to_owned();

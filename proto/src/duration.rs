@@ -1,13 +1,13 @@
-//! Converts received durations, including invalid ones.
+//! Panic-free conversion of untrusted protobuf durations.
 
 use std::time::Duration;
 
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
-/// Converts a received duration. `None` if it is negative.
+/// Converts a protobuf duration, returning `None` if it's negative.
 ///
-/// This does not use `Duration::try_from`. In prost-types 0.14, that overflows while it builds its
-/// error, and so panics in builds that check for overflow.
+/// Use this instead of `Duration::try_from`, which in prost-types 0.14 can overflow while building
+/// its error, and panics if overflow checks are enabled.
 pub fn parse(wire: &prost_types::Duration) -> Option<Duration> {
     let nanos = i128::from(wire.seconds) * NANOS_PER_SECOND + i128::from(wire.nanos);
     let seconds = u64::try_from(nanos.div_euclid(NANOS_PER_SECOND)).ok()?;
@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_duration_is_none_and_nothing_panics() {
+    fn parse_rejects_negative_durations_without_panicking() {
         let parsed = |seconds, nanos| parse(&prost_types::Duration { seconds, nanos });
         assert_eq!(parsed(0, 0), Some(Duration::ZERO));
         assert_eq!(parsed(1, 500_000_000), Some(Duration::from_millis(1_500)));

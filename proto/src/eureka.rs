@@ -1,4 +1,4 @@
-//! How the instances that register by Eureka's API appear in the messages.
+//! Metadata for instances registered through the Eureka API.
 
-/// The metadata key with the original `instanceId`. Only instances of Eureka's API have it.
+/// Metadata key for the original Eureka `instanceId`. Only set on Eureka instances.
 pub const ID_KEY: &str = "trimtab.eureka.id";

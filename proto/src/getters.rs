@@ -1,6 +1,6 @@
-//! Getters for the durations, times and inner messages that operators read.
+//! Getters for duration, timestamp and nested message fields.
 //!
-//! prost generates getters only for enums and optional numbers.
+//! prost only generates getters for enums and optional scalars.
 
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
@@ -11,7 +11,7 @@ use crate::{duration, timestamp, v1};
 macro_rules! parsed {
     ($parse:path => $type:ty; $($message:ident { $($field:ident),* })*) => {$(
         impl v1::$message {$(
-            /// The field of this name. `None` if it is unset or invalid.
+            /// Returns the field's value, or `None` if it's unset or invalid.
             pub fn $field(&self) -> Option<$type> {
                 self.$field.as_ref().and_then($parse)
             }
@@ -44,12 +44,12 @@ parsed! {
     RouteChange { at }
 }
 
-/// Defines getters for inner messages that a replica always sets.
+/// Defines getters for nested messages that replicas always set.
 macro_rules! required {
     ($($message:ident { $field:ident: $type:ident })*) => {$(
         impl v1::$message {
-            /// The field of this name, or an empty message if it is unset. An empty route has no
-            /// weights, and an empty instance is not ready.
+            /// Returns the field's value, or the default message if it's unset. The default route
+            /// has no weights, and the default instance isn't ready.
             pub fn $field(&self) -> &v1::$type {
                 static EMPTY: LazyLock<v1::$type> = LazyLock::new(Default::default);
                 self.$field.as_ref().unwrap_or(&EMPTY)

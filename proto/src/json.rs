@@ -1,23 +1,23 @@
-//! The JSON of the messages in [`v1`](crate::v1). `trimtab --output json` prints it.
+//! The JSON representation of [`v1`](crate::v1) messages, as printed by `trimtab --output json`.
 //!
-//! Each message implements `serde::Serialize`. A field has the name that it has in the `.proto`
-//! file, and is not left out if it is empty.
+//! Every message implements `serde::Serialize`. Fields keep their `.proto` names and are included
+//! even when empty.
 //!
-//! | field | JSON |
+//! | Field type | JSON |
 //! |---|---|
-//! | enum | the name, such as `"rolled_back"`; `"unknown"` if it is unset or from a newer release |
-//! | `Duration` | milliseconds; the name of the field gets the suffix `_ms` |
-//! | `Timestamp`, or seconds since 1970 in a field `*_at` | RFC 3339 |
-//! | `fixed64`: an id or a hash | 16 hexadecimal digits, because JavaScript rounds large numbers |
+//! | enum | the name, such as `"rolled_back"`, or `"unknown"` if unset or from a newer release |
+//! | `Duration` | milliseconds, with `_ms` appended to the field name |
+//! | `Timestamp`, or Unix seconds in a `*_at` field | RFC 3339 |
+//! | `fixed64` (an ID or hash) | 16 hexadecimal digits, because JavaScript rounds large numbers |
 //! | `repeated GroupWeight` | an object, such as `{"v41": 10000}` |
-//! | `oneof` | an object with the one field that is set |
+//! | `oneof` | an object containing the field that is set |
 //! | unset message, `oneof` or `optional`; invalid time; empty `identity` | `null` |
 //!
-//! This is not the canonical JSON of Protocol Buffers, which has strings for revisions and
-//! durations. Scripts could not compare those.
+//! This differs from the canonical protobuf JSON mapping, which encodes revisions and durations as
+//! strings that scripts can't compare numerically.
 //!
-//! The generated code calls the functions of this module. `codegen/src/json.rs` selects
-//! them, and lists the exceptions.
+//! The generated code calls this module's serializers. `codegen/src/json.rs` chooses one for each
+//! field and lists the exceptions.
 
 use std::time::{Duration, SystemTime};
 
@@ -26,7 +26,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use crate::v1::GroupWeight;
 use crate::{duration, timestamp};
 
-/// A field of type `T` that is singular, optional or repeated.
+/// A singular, optional or repeated field of type `T`.
 pub(crate) trait Field<T> {
     /// Serializes the result of `convert` for each value.
     fn serialize_as<U: Serialize, S: Serializer>(
@@ -66,7 +66,7 @@ impl<T> Field<T> for Vec<T> {
     }
 }
 
-/// Serializes a number as the name of a value of the enum `E`.
+/// Serializes an enum number as the name of the corresponding `E` variant.
 pub(crate) fn name<E, F, S>(field: &F, serializer: S) -> Result<S::Ok, S::Error>
 where
     E: TryFrom<i32> + Default + Serialize,
@@ -140,7 +140,7 @@ where
     is_set.then_some(field).serialize(serializer)
 }
 
-/// Reads the name of a value of the enum `E` as its number.
+/// Deserializes the name of an `E` variant into its enum number.
 pub(crate) fn from_name<'de, E, D>(deserializer: D) -> Result<i32, D::Error>
 where
     E: Deserialize<'de> + Into<i32>,
@@ -156,7 +156,7 @@ pub(crate) fn from_milliseconds<'de, D: Deserializer<'de>>(
     duration.try_into().map(Some).map_err(de::Error::custom)
 }
 
-/// Rounds down to whole microseconds.
+/// Converts to fractional milliseconds, truncated to microsecond precision.
 fn as_millis(duration: Duration) -> f64 {
     duration.as_micros() as f64 / 1_000.0
 }

@@ -1,8 +1,8 @@
-//! Histogram of latencies, as reported by callers.
+//! The latency histogram used in load reports.
 //!
-//! Bucket 0 counts calls below 100 µs. Each bound is about 1.22 times the one before. The last
-//! bucket starts at 19 seconds and has no upper bound. So the error of a quantile is below a
-//! quarter.
+//! Bucket 0 counts requests under 100 µs, and each bound is about 1.22 times the previous one,
+//! which keeps quantile estimates within 25%. The last bucket starts at 19 seconds and has no upper
+//! bound.
 
 use std::time::Duration;
 
@@ -17,29 +17,29 @@ const fn bounds() -> [u64; BUCKETS - 1] {
     bounds[1] = 122;
     let mut index = 2;
     while index < bounds.len() {
-        // Each bound is 1.5 times the bound two places before. That gives the factor 1.22 between
-        // neighbours, which is the square root of 1.5, without floating-point numbers.
+        // Multiplying by 1.5 every two buckets gives a growth factor of √1.5 ≈ 1.22 using only
+        // integer arithmetic.
         bounds[index] = bounds[index - 2] * 3 / 2;
         index += 1;
     }
     bounds
 }
 
-/// The index of the bucket for a latency, below [`BUCKETS`].
+/// Returns the bucket index for `latency`, which is always less than [`BUCKETS`].
 #[inline]
 pub fn bucket(latency: Duration) -> usize {
     let micros = latency.as_micros();
     BOUNDS_US.partition_point(|bound| u128::from(*bound) <= micros)
 }
 
-/// A histogram of latencies.
+/// A latency histogram with saturating counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Latencies([u32; BUCKETS]);
 
-/// A report has more counts than there are buckets.
+/// The error returned when a report contains more than [`BUCKETS`] counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooManyBuckets(
-    /// Number of counts.
+    /// Number of counts in the report.
     pub usize,
 );
 
@@ -50,10 +50,11 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Reads a report. Missing counts are 0.
+    /// Builds a histogram from reported counts, padding with zeros.
     ///
     /// # Errors
-    /// More than [`BUCKETS`] counts.
+    ///
+    /// Fails if there are more than [`BUCKETS`] counts.
     pub fn from_counts(counts: &[u32]) -> Result<Self, TooManyBuckets> {
         let mut padded = [0; BUCKETS];
         match padded.get_mut(..counts.len()) {
@@ -63,20 +64,20 @@ impl Latencies {
         Ok(Self(padded))
     }
 
-    /// The counts for a report, without trailing zeros.
+    /// Returns the counts to report, without trailing zeros.
     pub fn to_counts(&self) -> Vec<u32> {
         let used = self.0.iter().rposition(|count| *count > 0);
         self.0[..used.map_or(0, |last| last + 1)].to_vec()
     }
 
-    /// Adds a call.
+    /// Records one request's latency.
     #[inline]
     pub fn count(&mut self, latency: Duration) {
         let count = &mut self.0[bucket(latency)];
         *count = count.saturating_add(1);
     }
 
-    /// Adds another histogram.
+    /// Merges another histogram into this one.
     #[inline]
     pub fn add(&mut self, other: &Self) {
         for (count, more) in self.0.iter_mut().zip(&other.0) {
@@ -84,13 +85,13 @@ impl Latencies {
         }
     }
 
-    /// Number of calls.
+    /// Returns the number of recorded requests.
     #[inline]
     pub fn requests(&self) -> u64 {
         self.0.iter().map(|count| u64::from(*count)).sum()
     }
 
-    /// Number of calls that took at least this long. It includes the whole bucket of `latency`.
+    /// Returns the number of requests in `latency`'s bucket and all slower buckets.
     pub fn requests_from(&self, latency: Duration) -> u64 {
         self.0[bucket(latency)..]
             .iter()
@@ -98,8 +99,11 @@ impl Latencies {
             .sum()
     }
 
-    /// The latency of a quantile (0 to 1), interpolated within its bucket. For the last bucket, its
-    /// lower bound. `None` without calls.
+    /// Estimates the latency at quantile `share` (0 to 1), or returns `None` if the histogram is
+    /// empty.
+    ///
+    /// The result is interpolated within its bucket. The unbounded last bucket yields its lower
+    /// bound.
     pub fn quantile(&self, share: f64) -> Option<Duration> {
         let requests = self.requests();
         if requests == 0 {
@@ -148,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_within_a_quarter_of_the_truth() {
+    fn quantile_error_is_below_25_percent() {
         let mut latencies = Latencies::default();
         let truth: Vec<Duration> = (1..=1_000).map(ms).collect();
         truth.iter().for_each(|latency| latencies.count(*latency));
@@ -160,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_has_no_quantile_and_the_endless_is_where_the_last_begins() {
+    fn quantile_handles_empty_histogram_and_overflow_bucket() {
         assert_eq!(Latencies::default().quantile(0.5), None);
         let mut slow = Latencies::default();
         slow.count(ms(60_000));
@@ -170,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_travel_without_the_zeros_behind_them() {
+    fn counts_round_trip_without_trailing_zeros() {
         let mut latencies = Latencies::default();
         assert!(latencies.to_counts().is_empty());
         latencies.count(Duration::from_micros(130));

@@ -1,8 +1,12 @@
-//! Trimtab's protocol: messages, gRPC services, and calculations that client and server share.
+//! Trimtab's wire protocol: protobuf messages, gRPC services, and logic shared by clients and
+//! servers.
 //!
-//! The `.proto` files next to this crate document each service. The feature `grpc` adds clients and
-//! servers for them.
-//! The messages of [`v1`] also serialize as [`json`].
+//! [`v1`] is the public API, which is documented in this crate's `.proto` files. Its messages also
+//! serialize as [`json`]. Enable the `grpc` feature for tonic clients and servers.
+//!
+//! The hand-written modules cover what both ends must compute identically, including [`view`]
+//! encoding, the [`digest`] that verifies deltas, [`latency`] buckets and the classification of
+//! [`requests`].
 
 mod alarm;
 mod display;
@@ -33,11 +37,11 @@ pub mod v1 {
     #![allow(missing_docs, unreachable_pub, clippy::all, rustdoc::all)]
     include!("generated/trimtab.v1.rs");
 
-    /// The files of this package and their imports, as an encoded `FileDescriptorSet`.
+    /// This package's `.proto` files and their imports, as an encoded `FileDescriptorSet`.
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("trimtab.v1.binpb");
 }
 
-/// The responses that exist for the console. Any release may change them.
+/// Responses used by the web console, which may change in any release.
 pub mod screens {
     /// The unstable version.
     pub mod v1alpha1 {
@@ -55,9 +59,9 @@ pub mod internal {
     }
 }
 
-/// The supported part of xDS, the protocol of gRPC's own clients and Envoy.
+/// The supported subset of xDS, the discovery protocol used by Envoy and gRPC clients.
 pub mod xds {
-    /// Resources.
+    /// xDS resources and OTLP metrics.
     pub mod v1 {
         #![allow(missing_docs, unreachable_pub, clippy::all, rustdoc::all)]
         include!("generated/trimtab.xds.v1.rs");
@@ -89,31 +93,31 @@ pub mod demo {
     }
 }
 
-/// Maximum number of services in one response of `ListServices` or `DescribeAll`.
+/// Maximum page size for `ListServices` and `DescribeAll`.
 pub const SERVICES_PER_PAGE_MAX: u32 = 1_000;
 
-/// Lists leave out groups and services that had no instance for this time.
+/// How long a group or service can go without instances before it's hidden from listings.
 pub const HIDDEN_AFTER: std::time::Duration = std::time::Duration::from_secs(24 * 3_600);
 
-/// Header of HTTP responses from a replica without a leader. Another replica may have newer data.
+/// HTTP response header set by a replica with no leader, whose data may be stale.
 pub const STALE_HEADER: &str = "trimtab-possibly-stale";
 
-/// Checksum of an encoded view or snapshot: XXH3-64, seed 0.
+/// Returns the XXH3-64 (seed 0) checksum used for encoded views and snapshots.
 pub fn checksum(bytes: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(bytes)
 }
 
-/// Checksum of data in several pieces.
+/// Computes a [`checksum`] incrementally.
 #[derive(Clone, Default)]
 pub struct Checksum(xxhash_rust::xxh3::Xxh3);
 
 impl Checksum {
-    /// Adds a piece.
+    /// Feeds `bytes` into the checksum.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// The [`checksum`] of all pieces together.
+    /// Returns the [`checksum`] of all bytes so far.
     pub fn finish(&self) -> u64 {
         self.0.digest()
     }
@@ -125,12 +129,12 @@ impl std::fmt::Debug for Checksum {
     }
 }
 
-/// The most instances of a service for which callers report the successful calls of each one. They
-/// do so only while several groups have weight.
+/// Maximum service size, in instances, for which callers report successful requests per instance.
+/// They only do so while traffic is split between groups.
 pub const COUNTED_INSTANCES_MAX: usize = 64;
 
-/// The most instances in one load report.
+/// Maximum number of instances in a load report.
 pub const REPORTED_INSTANCES_MAX: usize = 256;
 
-/// The most output of a deploy job's check that a rollout keeps, in bytes.
+/// Maximum amount of `--check` output that a rollout stores, in bytes.
 pub const CHECK_OUTPUT_BYTES_MAX: usize = 2_048;

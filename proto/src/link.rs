@@ -1,12 +1,12 @@
-//! What the registry and `trimtab link` must agree on.
+//! Constants shared by the registry and `trimtab link`.
 
 use std::time::Duration;
 
-/// Begins the name of each link.
+/// The prefix of every link's name.
 pub const PREFIX: &str = "link.";
 
-/// A source has namespaces, and a link has only this one.
+/// The single source namespace in which a link registers its instances.
 pub const NAMESPACE: &str = "remote";
 
-/// A change in one region waits so long at most for a link to confirm it.
+/// How long to wait for a link to acknowledge a change.
 pub const CONFIRM_TIMEOUT: Duration = Duration::from_secs(8);

@@ -1,18 +1,18 @@
-//! The metadata by which an instance names its Prometheus endpoint.
+//! Instance metadata that advertises a Prometheus endpoint.
 
-/// The value is `/PATH` or `:PORT/PATH`. The host is always the registered one.
+/// Metadata key for the endpoint, as `/PATH` or `:PORT/PATH`. The host always comes from the
+/// instance's registered address.
 pub const KEY: &str = "trimtab.metrics";
 
-/// The paths of health checks, separated by commas. Their calls are not judged.
+/// Metadata key for a comma-separated list of health check paths to exclude from canary analysis.
 pub const PROBES_KEY: &str = "trimtab.probes";
 
-/// What [`parse`] accepts, for error messages.
-pub const RULE: &str = "/PATH or :PORT/PATH, with at most 200 of [A-Za-z0-9/._~-] in the path";
+/// Describes the syntax that [`parse`] accepts, for error messages.
+pub const RULE: &str = "/PATH or :PORT/PATH, where the path is up to 200 characters from [A-Za-z0-9/._~-]";
 
-/// The longest path, in bytes.
 const PATH_BYTES_MAX: usize = 200;
 
-/// Returns the port, if the value has one, and the path. `None` if it breaks [`RULE`].
+/// Parses an endpoint into its optional port and path, or returns `None` if it violates [`RULE`].
 ///
 /// ```
 /// use trimtab_proto::metrics_endpoint::parse;
@@ -30,7 +30,7 @@ pub fn parse(value: &str) -> Option<(Option<u16>, &str)> {
     (path.len() <= PATH_BYTES_MAX && path.bytes().all(is_allowed)).then_some((port, path))
 }
 
-/// Parses `:PORT`. `None` if the port is 0, or has more than five digits.
+/// Parses `:PORT`, rejecting port 0 and anything longer than five digits.
 fn parse_port(text: &str) -> Option<u16> {
     let digits = text.strip_prefix(':')?;
     let port: u16 = digits.parse().ok()?;

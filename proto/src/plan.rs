@@ -13,15 +13,15 @@ use crate::v1::{CounterDirection, CounterRule, IgnoreRule, SignalThreshold};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParseError {
-    /// Not a [`SignalThreshold`].
+    /// The input isn't a valid [`SignalThreshold`].
     #[error("must be a signal with a ratio or margin, such as latency=1.5x or error-rate=+1%")]
     Threshold,
-    /// Not an [`IgnoreRule`].
+    /// The input isn't a valid [`IgnoreRule`].
     #[error(
         "must be a signal with an optional method, such as response-size or 'success-rate:GET /items'"
     )]
     Ignore,
-    /// Not a [`CounterRule`].
+    /// The input isn't a valid [`CounterRule`].
     #[error("must be must-not-rise=SELECTOR or must-not-fall=SELECTOR")]
     Counter,
 }

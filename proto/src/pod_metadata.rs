@@ -1,10 +1,12 @@
-//! The metadata in which the sync tells the registry about a Pod.
+//! Instance metadata keys that the sync controller uses to describe a Pod.
 
-/// The hash of the Pod's template. A rolling update changes the hash.
+/// Key for the Pod template hash, which changes during a rolling update.
 pub const TEMPLATE_KEY: &str = "trimtab.template";
 
-/// Why a container does not run, or has ended last, such as `CrashLoopBackOff after OOMKilled`.
+/// Key for the reason a container isn't running or last exited, such as
+/// `CrashLoopBackOff after OOMKilled`.
 pub const PROBLEM_KEY: &str = "trimtab.problem";
 
-/// A Kubernetes Service that sends calls to this Pod, and to Pods of another group.
+/// Key for a Kubernetes Service that bypasses the weights by selecting both this Pod and another
+/// group's Pods.
 pub const BYPASS_KEY: &str = "trimtab.bypass";

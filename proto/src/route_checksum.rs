@@ -19,7 +19,7 @@ impl Route {
 }
 
 impl GetRouteResponse {
-    /// Whether the policy uses fields or enum values that this release doesn't know.
+    /// Returns whether the policy uses fields or enum values that this release doesn't recognize.
     pub fn has_newer_policy(&self) -> bool {
         let policy = self.route().policy.unwrap_or_default();
         self.route().policy_checksum() != self.policy_checksum
@@ -27,7 +27,7 @@ impl GetRouteResponse {
             || FallbackPolicy::try_from(policy.fallback).is_err()
     }
 
-    /// Whether any rule uses fields that this release doesn't know.
+    /// Returns whether any rule uses fields that this release doesn't recognize.
     pub fn has_newer_rules(&self) -> bool {
         self.route().rules_checksum() != self.rules_checksum
     }

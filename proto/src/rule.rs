@@ -1,4 +1,4 @@
-//! The text of a rule, as the flags of `trimtab rules` take it.
+//! Formats and parses rules in the syntax of the `trimtab rules` flags.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use crate::v1::named_value::Value;
 use crate::v1::rule::Condition;
 use crate::v1::{NamedValue, Rule};
 
-/// For example: "header x-tester=alice to v42 with fallback".
+/// Formats a rule like `header x-tester=alice to v42 with fallback`.
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.condition {
@@ -18,7 +18,7 @@ impl fmt::Display for Rule {
     }
 }
 
-/// For example: "header x-tester=alice", "cookie beta" or "path-prefix /beta/".
+/// Formats a condition like `header x-tester=alice`, `cookie beta` or `path-prefix /beta/`.
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -29,7 +29,7 @@ impl fmt::Display for Condition {
     }
 }
 
-/// `NAME=VALUE`, `NAME=PREFIX*` or `NAME`.
+/// Formats as `NAME=VALUE`, `NAME=PREFIX*` or `NAME`.
 impl fmt::Display for NamedValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.value {
@@ -40,7 +40,7 @@ impl fmt::Display for NamedValue {
     }
 }
 
-/// Reads `NAME=VALUE`, `NAME=PREFIX*` or `NAME`. The registry checks the name and the value.
+/// Parses `NAME=VALUE`, `NAME=PREFIX*` or `NAME`, leaving validation to the registry.
 impl From<&str> for NamedValue {
     fn from(text: &str) -> Self {
         let (name, value) = match text.split_once('=') {

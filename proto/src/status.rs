@@ -1,17 +1,17 @@
-//! Facts that follow from the status of a service and from its route.
+//! Lookup helpers for routes and service status.
 
 use std::collections::BTreeMap;
 
 use crate::v1::{DescribeResponse, GroupStatus, GroupWeight, Route};
 
 impl Route {
-    /// The weight of a group in basis points.
+    /// Returns a group's weight in basis points, or 0 if it isn't in the route.
     pub fn weight(&self, group: &str) -> u32 {
         let found = self.weights.iter().find(|weight| weight.group == group);
         found.map_or(0, |weight| weight.basis_points)
     }
 
-    /// The weights in basis points, by the name of the group.
+    /// Returns the weights in basis points, keyed by group name.
     pub fn weights_by_group(&self) -> BTreeMap<String, u32> {
         let entry = |weight: &GroupWeight| (weight.group.clone(), weight.basis_points);
         self.weights.iter().map(entry).collect()
@@ -19,7 +19,7 @@ impl Route {
 }
 
 impl GroupWeight {
-    /// Creates the weight of a group.
+    /// Creates a weight for `group`.
     pub fn new(group: impl Into<String>, basis_points: u32) -> Self {
         Self {
             group: group.into(),

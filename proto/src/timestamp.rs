@@ -1,13 +1,13 @@
-//! Converts received times, including invalid ones.
+//! Panic-free conversion of untrusted protobuf timestamps.
 
 use std::time::{Duration, SystemTime};
 
 use crate::duration;
 
-/// The time from 1970 to the year 10000. RFC 3339 cannot represent later times.
+/// The span from the Unix epoch to the year 10000, which RFC 3339 can't represent.
 const RANGE: Duration = Duration::from_secs(253_402_300_800);
 
-/// Converts a received time. `None` if it is before 1970 or after the year 9999.
+/// Converts a protobuf timestamp, returning `None` outside the years 1970 to 9999.
 pub fn parse(wire: &prost_types::Timestamp) -> Option<SystemTime> {
     let since_epoch = prost_types::Duration {
         seconds: wire.seconds,
@@ -16,7 +16,7 @@ pub fn parse(wire: &prost_types::Timestamp) -> Option<SystemTime> {
     after_epoch(duration::parse(&since_epoch)?)
 }
 
-/// Converts seconds since 1970. `None` for 0, which means "no time", and after the year 9999.
+/// Converts Unix seconds, returning `None` for 0 (unset) and for times after the year 9999.
 pub fn from_seconds(seconds: u64) -> Option<SystemTime> {
     if seconds == 0 {
         return None;

@@ -4,21 +4,21 @@ use std::collections::{HashMap, HashSet};
 
 use crate::v1::DescribeResponse;
 
-/// The most services in a chain of causes. The limit ends a cycle.
+/// Maximum length of a chain of likely causes, to guard against cycles.
 const CAUSE_CHAIN_MAX: usize = 8;
 
 impl DescribeResponse {
-    /// The other service whose failures likely cause an alarm of this one.
+    /// Returns the service whose failures are the likely cause of this service's alarms, if any.
     pub fn likely_cause(&self) -> Option<&str> {
         let mut causes = self.alarms.iter().map(|alarm| alarm.likely_cause.as_str());
         causes.find(|cause| !cause.is_empty())
     }
 }
 
-/// Sorts the most urgent services first, and then by name.
+/// Sorts services by urgency, then by name.
 ///
-/// A service whose failures have a likely cause directly follows that cause. Among services of the
-/// same health, those that cause failures of others come first.
+/// Services affected by a cascading failure are listed directly after its likely cause. Among
+/// equally healthy services, those causing failures elsewhere come first.
 pub fn sort_by_urgency(services: &mut [DescribeResponse]) {
     let health: HashMap<String, _> = services
         .iter()
@@ -31,8 +31,7 @@ pub fn sort_by_urgency(services: &mut [DescribeResponse]) {
     let with_symptoms: HashSet<&String> = causes.values().collect();
 
     services.sort_by_cached_key(|service| {
-        // A cause can have a cause itself. The last service in that chain is the root cause, and
-        // `depth` is the distance to it.
+        // Follow the chain of likely causes to the root cause, which is `depth` hops away.
         let chain = std::iter::successors(Some(&service.service), |name| causes.get(*name));
         let (depth, root) = chain
             .take(CAUSE_CHAIN_MAX)
@@ -40,7 +39,7 @@ pub fn sort_by_urgency(services: &mut [DescribeResponse]) {
             .last()
             .unwrap_or((0, &service.service));
 
-        // A service is listed under its root cause only if that is at least as urgent.
+        // Only list a service under its root cause if the cause is at least as urgent.
         let (urgency, root) = match health.get(root) {
             Some(&root_health) if depth == 0 || root_health <= service.health() => {
                 (root_health, root)

@@ -1,7 +1,7 @@
-//! Encodes and decodes a whole view.
+//! Encodes and decodes complete views.
 //!
-//! Instances of a release have mostly the same metadata. It would be most of a view, so each pair
-//! is sent once.
+//! A release's instances share most of their metadata, which would dominate a view's size if it
+//! were repeated. The encoding therefore includes each pair only once.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -14,16 +14,16 @@ use serde::Serialize;
 use crate::checksum;
 use crate::v1::{SharedMetadata, View, ViewUpdate};
 
-/// Maximum size of the shared metadata after it is copied to its instances, in bytes. A registry
-/// sends at most a third of it. Without a limit, a small message could fill the memory of a caller.
+/// Maximum expanded size of a view's shared metadata, in bytes. This keeps a small message from
+/// exhausting a caller's memory. A registry never sends more than a third of this limit.
 const COPIED_BYTES_MAX: usize = 64 << 20;
 
-/// The bytes that a metadata pair takes in a message, besides its key and value.
+/// Encoding overhead per metadata pair, in addition to its key and value.
 const PAIR_OVERHEAD_BYTES: usize = 6;
 
-/// Why a [`ViewUpdate`] has no valid view.
+/// The error returned when a [`ViewUpdate`] doesn't contain a valid view.
 #[derive(Debug, thiserror::Error)]
-#[error("view of {service}: {reason}")]
+#[error("invalid view of {service}: {reason}")]
 pub struct InvalidView {
     service: String,
     reason: Defect,
@@ -32,29 +32,29 @@ pub struct InvalidView {
 /// What's wrong with an encoded view.
 #[derive(Debug, thiserror::Error)]
 enum Defect {
-    #[error("its checksum is wrong")]
+    #[error("checksum mismatch")]
     Checksum,
-    #[error("it cannot be decoded: {source}")]
+    #[error("failed to decode: {source}")]
     Decode { source: prost::DecodeError },
-    #[error("it has revision {revision} of {service}, and was sent as revision {sent_as}")]
+    #[error("expected revision {sent_as}, got revision {revision} of {service}")]
     Mismatch {
         service: String,
         revision: u64,
         sent_as: u64,
     },
-    #[error("its metadata has more than {COPIED_BYTES_MAX} bytes")]
+    #[error("metadata expands to more than {COPIED_BYTES_MAX} bytes")]
     MetadataTooLarge,
-    #[error("it has metadata for the missing instance {index}")]
+    #[error("metadata refers to missing instance {index}")]
     MissingInstance { index: u32 },
 }
 
-/// A decoded view, as a replica reported it.
+/// A decoded view returned by a replica.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct ServiceView {
-    /// What callers receive.
+    /// The view that callers receive.
     #[serde(flatten)]
     pub view: View,
-    /// Whether the view may be old, because the replica has no leader.
+    /// Whether the view may be stale because the replica has no leader.
     pub possibly_stale: bool,
 }
 
@@ -66,7 +66,7 @@ impl Deref for ServiceView {
     }
 }
 
-/// Encodes a view whose instances have all their metadata. Equal views have equal bytes.
+/// Encodes a view deterministically, deduplicating its instances' metadata.
 pub fn encode(mut view: View) -> ViewUpdate {
     share_metadata(&mut view);
     let bytes = Bytes::from(view.encode_to_vec());
@@ -78,10 +78,12 @@ pub fn encode(mut view: View) -> ViewUpdate {
     }
 }
 
-/// Decodes a view. Its instances have all their metadata, and `shared_metadata` is empty.
+/// Decodes a view, moving `shared_metadata` back into each instance.
 ///
 /// # Errors
-/// The checksum is wrong, or the bytes are not a view of that service and revision.
+///
+/// Fails if the checksum doesn't match, the view is malformed or too large, or its service or
+/// revision differs from the update's.
 pub fn decode(update: &ViewUpdate) -> Result<View, InvalidView> {
     let invalid = |reason: Defect| InvalidView {
         service: update.service.clone(),
@@ -106,7 +108,7 @@ pub fn decode(update: &ViewUpdate) -> Result<View, InvalidView> {
     Ok(view)
 }
 
-/// Moves each pair that several instances have to `shared_metadata`.
+/// Moves pairs that appear on multiple instances into `shared_metadata`.
 fn share_metadata(view: &mut View) {
     let mut pairs: BTreeMap<(String, String), Vec<u32>> = BTreeMap::new();
     for (index, instance) in (0..).zip(&mut view.instances) {
@@ -167,7 +169,8 @@ mod tests {
         }
     }
 
-    /// Decodes a view of one instance that has a pair of `bytes` for each of `instance_indexes`.
+    /// Round-trips a single-instance view with one shared pair of size `bytes`, assigned to
+    /// `instance_indexes`.
     fn decode_shared(bytes: usize, instance_indexes: Vec<u32>) -> Result<View, InvalidView> {
         let mut view = view_with([BTreeMap::new()]);
         view.shared_metadata.push(SharedMetadata {
@@ -187,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_pair_is_sent_once_also_beside_pairs_that_differ() {
+    fn shared_metadata_is_deduplicated_per_pair() {
         let view = view_with((0..100).map(|number| {
             let host = ("host".to_owned(), format!("web-{number}"));
             BTreeMap::from([host, ("build".to_owned(), "6f1c2d9e".to_owned())])
@@ -205,14 +208,14 @@ mod tests {
     }
 
     #[test]
-    fn metadata_of_a_missing_instance_is_refused() {
+    fn rejects_metadata_for_missing_instance() {
         assert!(decode_shared(2, vec![0]).is_ok());
         let error = decode_shared(2, vec![1]).unwrap_err();
         assert!(error.to_string().contains("missing instance 1"), "{error}");
     }
 
     #[test]
-    fn small_message_cannot_fill_the_memory() {
+    fn rejects_excessive_metadata_expansion() {
         assert!(decode_shared(1 << 20, vec![0; 63]).is_ok());
         let error = decode_shared(1 << 20, vec![0; 64]).unwrap_err();
         assert!(error.to_string().contains("more than"), "{error}");

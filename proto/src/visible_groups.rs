@@ -8,7 +8,7 @@ use crate::v1::{DescribeResponse, GroupStatus};
 const STOPPED_VISIBLE_MAX: usize = 3;
 
 impl DescribeResponse {
-    /// The groups that are in use, plus the last few that stopped within [`HIDDEN_AFTER`].
+    /// Returns the groups that are in use, plus the last few that stopped within [`HIDDEN_AFTER`].
     pub fn visible_groups(&self) -> Vec<&GroupStatus> {
         let mut recent: Vec<_> = self
             .groups

@@ -1,4 +1,4 @@
-//! The rules for the JSON of messages. The golden files of the command line have whole responses.
+//! Tests the JSON mapping of each field type. The CLI's golden files cover complete responses.
 
 use serde_json::json;
 use trimtab_proto::v1::{self, GroupState, InstanceStatus};

@@ -1,22 +1,23 @@
-//! The names of methods. Envoy has the same rules in
-//! `server/src/adapters/xds/request_stats/method.lua`.
+//! Method name normalization. `server/src/adapters/xds/request_stats/method.lua` implements the
+//! same rules for Envoy.
 
-/// The name for the calls of all methods that have no row of their own.
+/// The catch-all name for methods that aren't tracked individually.
 pub const OTHER: &str = "other";
 
 const NAME_BYTES_MAX: usize = 100;
 const SEGMENTS_MAX: usize = 4;
 const SEGMENT_BYTES_MAX: usize = 32;
 
-/// A segment with more digits is an id.
+/// A path segment with more digits than this is treated as an ID.
 const DIGITS_MAX: usize = 2;
 
-/// Whether a name has 1 to 100 of `[A-Za-z0-9 ._/*{}:-]`. Such a name is safe to print.
+/// Returns whether `name` is 1 to 100 characters from `[A-Za-z0-9 ._/*{}:-]`, which makes it safe
+/// to print.
 pub fn is_valid(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed)
 }
 
-/// Makes a name valid: cuts it, and replaces other characters by `_`.
+/// Truncates `name` to 100 characters and replaces invalid ones with `_`.
 pub fn sanitize(name: &str) -> String {
     name.chars()
         .take(NAME_BYTES_MAX)
@@ -34,8 +35,10 @@ fn is_allowed(character: char) -> bool {
     character.is_ascii_alphanumeric() || " ._/*{}:-".contains(character)
 }
 
-/// Appends the name of an HTTP request: its method and the first four segments of its path, with
-/// `*` for each id. The name of a gRPC call is its whole path.
+/// Appends an HTTP request's normalized method name to `name`.
+///
+/// The result is the HTTP method plus the first four path segments, with IDs replaced by `*`. gRPC
+/// requests use their full path instead.
 ///
 /// ```
 /// let mut name = String::new();

@@ -1,8 +1,8 @@
-//! How a call ended. All sources of reports use this one classification.
+//! The classification of request outcomes shared by every kind of load report.
 
 use std::fmt;
 
-/// The names of the gRPC statuses, by their numbers.
+/// gRPC status names, indexed by code.
 const GRPC_NAMES: [&str; 17] = [
     "OK",
     "CANCELLED",
@@ -23,63 +23,63 @@ const GRPC_NAMES: [&str; 17] = [
     "UNAUTHENTICATED",
 ];
 
-/// The number of the gRPC status UNKNOWN.
 const GRPC_UNKNOWN: u16 = 2;
 
-/// A gRPC status, an HTTP status, or the reason why a call has neither. It has about 60 values.
+/// A gRPC status, an HTTP status, or the reason a request got neither. Limited to about 60 distinct
+/// values.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Status(u16);
 
-/// The class of a status.
+/// The broad category of a [`Status`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Outcome {
     /// OK, 1xx, 2xx and 304.
     Success,
-    /// The other 3xx.
+    /// Any 3xx except 304.
     Redirect,
-    /// The response blames the request, as 404 does.
+    /// A client error, such as 404.
     ClientError,
-    /// No complete response, or one that blames the server. Also 429 and RESOURCE_EXHAUSTED.
+    /// A server error, a missing or incomplete response, 429 or RESOURCE_EXHAUSTED.
     Failure,
-    /// The caller gave up after a usual wait.
+    /// The caller canceled the request before it had taken unusually long.
     Canceled,
 }
 
 impl Status {
-    /// OK in gRPC, or 2xx. Only the bytes of these responses are compared.
+    /// gRPC OK or HTTP 2xx. Response sizes are only compared for this status.
     pub const OK: Status = Status(0);
-    /// A 3xx without a status of its own.
+    /// Any 3xx that isn't tracked individually.
     pub const REDIRECT: Status = Status(399);
-    /// A client error without a status of its own.
+    /// Any client error that isn't tracked individually.
     pub const CLIENT_ERROR: Status = Status(499);
-    /// A failure without a status of its own.
+    /// Any failure that isn't tracked individually.
     pub const ERROR: Status = Status(600);
-    /// The connection or the stream broke before the response headers.
+    /// The connection or stream failed before the response headers arrived.
     pub const RESET: Status = Status(601);
-    /// The response broke after its headers.
+    /// The response was interrupted after its headers.
     pub const BROKEN: Status = Status(602);
-    /// A time limit ended the call, or it waits far longer than usual.
+    /// The request timed out, or has been pending far longer than usual.
     pub const TIMEOUT: Status = Status(603);
-    /// No instance accepted the call.
+    /// No instance accepted the request.
     pub const NO_INSTANCE: Status = Status(604);
-    /// The caller gave up before the response headers.
+    /// The caller canceled the request before the response headers arrived.
     pub const CANCELED: Status = Status(605);
-    /// A WebSocket, or a response that the caller did not read to its end. It is a success.
+    /// A WebSocket, or a response that the caller stopped reading early. Counts as a success.
     pub const STREAM_CLOSED: Status = Status(606);
 
-    /// Converts an HTTP status. The rare ones of a class share one value.
+    /// Converts an HTTP status code, collapsing uncommon codes into one value per class.
     pub fn http(code: u16) -> Status {
         match code {
             101 => Status::STREAM_CLOSED,
             100..300 => Status::OK,
             301..=304 | 307 | 308 | 400..=416 | 422 | 429 | 431 | 500..=504 | 507 => Status(code),
-            // The code that ends in 99 stands for its whole class, such as 499 for 4xx.
+            // A code ending in 99 represents its whole class, such as 499 for 4xx.
             300..600 => Status(code / 100 * 100 + 99),
             _ => Status::ERROR,
         }
     }
 
-    /// Converts a gRPC status. A number above 16 is UNKNOWN.
+    /// Converts a gRPC status code, treating codes above 16 as UNKNOWN.
     pub fn grpc(code: u16) -> Status {
         if usize::from(code) < GRPC_NAMES.len() {
             Status(code)
@@ -88,7 +88,7 @@ impl Status {
         }
     }
 
-    /// Reads the label of a metric: `404`, `4xx`, `NOT_FOUND` or `NotFound`.
+    /// Parses a metric label value such as `404`, `4xx`, `NOT_FOUND` or `NotFound`.
     pub fn from_label(label: &str) -> Option<Status> {
         if label.starts_with(|first: char| first.is_ascii_digit()) {
             return label
@@ -98,7 +98,7 @@ impl Status {
                 .map(Status::http);
         }
 
-        // Some labels spell this status with one L, so the comparison below would not find it.
+        // Some libraries spell this status with one L, which wouldn't match `GRPC_NAMES`.
         let label = if label == "Canceled" {
             "CANCELLED"
         } else {
@@ -109,7 +109,8 @@ impl Status {
             .find_map(|(code, name)| normalize(name).eq(normalize(label)).then_some(Status(code)))
     }
 
-    /// Reads `status` of a [`RequestCount`](crate::v1::RequestCount). An unknown number is a failure.
+    /// Decodes the `status` of a [`RequestCount`](crate::v1::RequestCount), treating unknown values
+    /// as failures.
     pub fn from_number(number: u32) -> Status {
         match u16::try_from(number) {
             Ok(code @ (..=16 | 600..=606)) => Status(code),
@@ -117,13 +118,13 @@ impl Status {
         }
     }
 
-    /// The number for a [`RequestCount`](crate::v1::RequestCount).
+    /// Returns the wire value used in a [`RequestCount`](crate::v1::RequestCount).
     #[inline]
     pub fn number(self) -> u32 {
         self.0.into()
     }
 
-    /// The class.
+    /// Returns the category that this status belongs to.
     #[inline]
     pub fn outcome(self) -> Outcome {
         match self.0 {
@@ -137,7 +138,8 @@ impl Status {
         }
     }
 
-    /// The status that stands for all of its class. Successes stay apart.
+    /// Returns the catch-all status for this category. Successes and cancellations are returned
+    /// unchanged.
     #[must_use]
     pub fn class(self) -> Status {
         match self.outcome() {
@@ -148,19 +150,18 @@ impl Status {
         }
     }
 
-    /// Whether the status is 429 or RESOURCE_EXHAUSTED. The limit may apply only to one caller.
+    /// Returns whether this is 429 or RESOURCE_EXHAUSTED, which may reflect a per-caller limit.
     pub fn is_overload(self) -> bool {
         matches!(self.0, 8 | 429)
     }
 
-    /// Whether the status is 404 or UNIMPLEMENTED. Such a call does not show that its method
-    /// exists.
+    /// Returns whether this is 404 or UNIMPLEMENTED, meaning that the method may not exist.
     pub fn is_unknown_method(self) -> bool {
         matches!(self.0, 12 | 404)
     }
 }
 
-/// The letters of a name in upper case, so that `NotFound` equals `NOT_FOUND`.
+/// Uppercases `name` and drops underscores, so that `NotFound` matches `NOT_FOUND`.
 fn normalize(name: &str) -> impl Iterator<Item = u8> {
     name.bytes()
         .filter(|byte| *byte != b'_')
@@ -191,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_number_is_one_of_few_statuses_with_different_names() {
+    fn statuses_are_bounded_and_uniquely_named() {
         let all: BTreeSet<Status> = (0..70_000).map(Status::from_number).collect();
         let names: BTreeSet<String> = all.iter().map(Status::to_string).collect();
         assert_eq!((all.len(), names.len()), (59, 59));
