@@ -152,7 +152,7 @@ enum Command {
     /// Generate configuration for gRPC xDS clients and Envoy
     #[command(after_help = xds::EXAMPLES)]
     Xds(xds::XdsArgs),
-    /// Save, inspect and restore registry snapshots
+    /// Back up and restore the registry's state
     #[command(after_help = snapshot::EXAMPLES)]
     Snapshot(snapshot::SnapshotArgs),
     /// Run a local demo that rolls out good and bad releases

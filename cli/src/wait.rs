@@ -365,7 +365,7 @@ mod tests {
 
     #[test]
     fn unresponsive_registry_is_not_reported_as_having_no_callers() {
-        let failure = no_response_error(8_812, Duration::from_secs(2), Some("no answer".into()));
+        let failure = no_response_error(8_812, Duration::from_secs(2), Some("timed out".into()));
         let text = failure.to_text();
         assert!(!text.contains("0 of 0"), "{text}");
         assert!(text.contains("applied (revision 8812)"), "{text}");

@@ -89,7 +89,7 @@ mod tests {
             at: Some((SystemTime::now() - Duration::from_secs(200)).into()),
             actor: "deploy@build-7.example".into(),
 
-            reason: "29.9% of the calls to v42 fail, and v41 still runs".into(),
+            reason: "v42 has an error rate of 29.9%, and v41 still runs".into(),
             kind: ChangeKind::Rollback.into(),
 
             before: Some(route("v42")),
@@ -102,7 +102,7 @@ mod tests {
             plain,
             "\
 12  rollback to 3: v42 100% -> v41 100%
-    3 min ago by deploy@build-7.example: 29.9% of the calls to v42 fail, and v41
+    3 min ago by deploy@build-7.example: v42 has an error rate of 29.9%, and v41
     still runs
 "
         );

@@ -369,9 +369,9 @@ mod tests {
             ),
             (
                 ["--slow-start", "soon"],
-                "write for example 500ms, 30s or 2m",
+                "expected a duration such as 500ms, 30s or 2m",
             ),
-            (["--ejection-time", "0s"], "it must be more than 0"),
+            (["--ejection-time", "0s"], "must be greater than 0"),
             (["--balancing", "random"], "round-robin"),
         ] {
             let flag = format!("{}={}", flags[0], flags[1]);
