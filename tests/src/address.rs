@@ -1,7 +1,7 @@
-//! Addresses for servers that a test starts.
+//! Allocates addresses for test servers.
 //!
-//! Each server gets a loopback host of its own. So no other test can take its port while it is
-//! stopped, and no client of another test reaches it.
+//! Each server gets its own loopback IP, so other tests can neither take its port while it's
+//! stopped nor connect to it by accident.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -9,30 +9,30 @@ use std::ops::Range;
 
 use parking_lot::Mutex;
 
-/// The port of each address on Linux. It is below the ports that the kernel assigns.
+/// The port used for every address on Linux, chosen to be below the ephemeral range.
 pub const PORT: u16 = 17_070;
 
-/// The blocks of 256 hosts fill 127.64.0.0/10.
+/// Start of 127.64.0.0/10, which is divided into blocks of 256 addresses.
 const FIRST_HOST: u32 = Ipv4Addr::new(127, 64, 0, 0).to_bits();
 const BLOCKS: u32 = 1 << 14;
 
-/// Hosts that belong to this process.
+/// A range of IP addresses reserved for this process.
 struct Block {
     unused: Range<u32>,
-    /// Bound to the first host of the block, so that no other process takes the block.
+    /// Bound to the block's first address, which locks out other processes.
     _lock: UdpSocket,
 }
 
-/// Returns a loopback address that no other test uses, in this process or another one.
+/// Returns a loopback address that is unique across tests and processes.
 ///
-/// It does not bind the address to try it. A process that another test starts at that moment would
-/// inherit the socket until its `exec`, and the address would be in use.
+/// This avoids probing the address with `bind`, because a child process forked at the same moment
+/// would inherit the socket and hold the address until its `exec`.
 ///
 /// # Panics
-/// When the machine has no free address.
+/// Panics if no address is available.
 pub fn unused_address() -> SocketAddr {
     static OWN: Mutex<Vec<Block>> = Mutex::new(Vec::new());
-    // Only Linux accepts all addresses of 127.0.0.0/8.
+    // Only Linux routes all of 127.0.0.0/8 to the loopback interface.
     if !cfg!(target_os = "linux") {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
         return listener.local_addr().expect("bound");
@@ -46,7 +46,7 @@ pub fn unused_address() -> SocketAddr {
 }
 
 fn lock_block() -> Block {
-    // A new process begins at another block, because programs of the last one may still be ending.
+    // Offset by PID to avoid the previous test's block, which its children may still be using.
     let numbers = (0..BLOCKS).map(|offset| (std::process::id() + offset) % BLOCKS);
     for first in numbers.map(|number| FIRST_HOST + number * 256) {
         match UdpSocket::bind((Ipv4Addr::from(first), PORT)) {

@@ -1,8 +1,8 @@
-//! Alarms as text, for assertions.
+//! Formats alarms for assertions.
 
 use trimtab_proto::v1::Alarm;
 
-/// One line for each alarm, with its command.
+/// Formats alarms one per line, including their suggested commands.
 pub fn text(alarms: &[Alarm]) -> String {
     let lines: Vec<String> = alarms.iter().map(Alarm::to_string).collect();
     lines.join("\n")

@@ -1,4 +1,4 @@
-//! Certificates of a CA that exists for one test.
+//! A throwaway certificate authority for tests.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,12 +9,12 @@ use trimtab_tls::credentials::{CA_FILE, GRACE_MAX};
 use trimtab_tls::issue::Authority;
 use trimtab_tls::{Credentials, Role};
 
-/// A CA, and a directory with a certificate for each role.
+/// A CA that issues per-role certificates into a temporary directory.
 #[derive(Debug)]
 pub struct Certificates {
     authority: Authority,
     directory: TempDir,
-    /// The hosts in every certificate. gRPC clients and browsers verify the host of a server.
+    /// Hosts to include in every certificate, since gRPC clients and browsers verify hostnames.
     pub(crate) hosts: Vec<String>,
 }
 
@@ -26,10 +26,10 @@ impl Default for Certificates {
 }
 
 impl Certificates {
-    /// Returns a new directory for certificates of the same CA, as a second region has.
+    /// Creates a separate certificate directory with the same CA, such as for a second region.
     ///
     /// # Panics
-    /// When the disk is full.
+    /// Panics if the CA can't be copied.
     #[must_use]
     pub fn with_same_ca(&self) -> Self {
         Self::from_authority(Authority::read(&self.directory().join("ca")).expect("a CA"))
@@ -46,16 +46,16 @@ impl Certificates {
         }
     }
 
-    /// The directory with the CA in `ca`, and with certificates such as `service-catalog`.
+    /// Returns the root directory, which contains `ca` and role directories like `service-catalog`.
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
 
-    /// Returns the directory with the certificate of a role, such as `service/catalog`. Issues the
-    /// certificate if it does not exist.
+    /// Returns the certificate directory for a role such as `service/catalog`, issuing the
+    /// certificate on first use.
     ///
     /// # Panics
-    /// When `role` is not a role, or the disk is full.
+    /// Panics if `role` is invalid or the files can't be written.
     pub fn dir_for(&self, role: &str) -> PathBuf {
         let directory = self.directory().join(role.replace('/', "-"));
         if !directory.exists() {
@@ -65,21 +65,20 @@ impl Certificates {
         directory
     }
 
-    /// Issues a certificate that is valid from `from` for `lifetime`. Writes it to a directory, and
-    /// replaces an earlier one.
+    /// Issues a certificate into `directory`, replacing any existing one.
     ///
     /// # Panics
-    /// When `role` is not a role, or the disk is full.
+    /// Panics if `role` is invalid or the files can't be written.
     pub fn issue(&self, role: &str, from: SystemTime, lifetime: Duration, directory: &Path) {
         let role = Role::parse(role).expect("a role");
         let issued = self.authority.issue(&role, &self.hosts, from, lifetime);
         issued.expect("issued").write(directory).expect("written");
     }
 
-    /// Replaces the trusted CAs in a directory with the CAs of these certificates.
+    /// Atomically replaces the trust bundle in `directory` with the given CAs.
     ///
     /// # Panics
-    /// When the disk is full.
+    /// Panics if the bundle can't be written.
     pub fn trust(directory: &Path, certificates: &[&Certificates]) {
         let ca = |certificates: &&Certificates| {
             fs::read_to_string(certificates.dir_for("reader").join(CA_FILE))
@@ -89,10 +88,10 @@ impl Certificates {
         fs::rename(directory.join("new"), directory.join(CA_FILE)).expect("replaced");
     }
 
-    /// Returns the credentials of a role.
+    /// Loads a role's credentials.
     ///
     /// # Panics
-    /// As [`Certificates::dir_for`].
+    /// Panics if [`Certificates::dir_for`] does.
     pub fn credentials(&self, role: &str) -> Credentials {
         Credentials::load(&self.dir_for(role), GRACE_MAX).expect("valid files")
     }

@@ -1,26 +1,26 @@
-//! Checks whether a history is linearizable. This is the search of Wing and Gong with Lowe's cache
-//! of visited states, as in Porcupine.
+//! A linearizability checker.
+//!
+//! Like Porcupine, it uses the Wing and Gong algorithm with Lowe's memoization of visited states.
 
 use std::collections::HashSet;
 
 use crate::history::{Model, Operation};
 
-/// The maximum number of steps of a search. After more steps, the result is [`Verdict::Undecided`].
+/// Number of steps after which the search gives up with [`Verdict::Undecided`].
 const STEPS_MAX: u64 = 2_000_000;
 
 /// The result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// An order of the operations exists that explains all answers.
+    /// Some sequential ordering of the operations explains every response.
     Linearizable,
-    /// No such order exists.
+    /// No ordering explains the responses.
     NotLinearizable,
-    /// The search reached the maximum number of steps.
+    /// The search hit its step limit.
     Undecided,
 }
 
-/// Searches for an order of the operations that fits their times, and in which the model gives the
-/// same answers.
+/// Searches for an ordering that respects real time and reproduces every response in the model.
 pub fn check(start: &Model, operations: &[Operation]) -> Verdict {
     let mut search = Search {
         operations,
@@ -28,7 +28,7 @@ pub fn check(start: &Model, operations: &[Operation]) -> Verdict {
         steps: 0,
     };
     let words = operations.len().div_ceil(64);
-    // A depth-first search. It has its own stack, because histories are long.
+    // Depth-first search with an explicit stack, since histories are too long for recursion.
     let mut stack = vec![(vec![0_u64; words], start.clone())];
     while let Some((done, state)) = stack.pop() {
         if search.is_complete(&done) {
@@ -67,8 +67,8 @@ impl Search<'_> {
             .all(|(at, _)| is_done(done, at))
     }
 
-    /// The operations that may come next: those that were called before the first open operation
-    /// returned. The most likely operations are last, because the search tries the last one first.
+    /// Returns the operations that could be linearized next, namely those invoked before any
+    /// remaining operation returned. The likeliest come last, so that they're popped first.
     fn candidates(&self, done: &[u64]) -> Vec<usize> {
         let open = |at: &usize| !is_done(done, *at);
         let first_return = (0..self.operations.len())
@@ -88,8 +88,8 @@ impl Search<'_> {
 }
 
 impl Search<'_> {
-    /// Whether a change without an answer can no longer take effect. This is so if a newer change
-    /// of the same service took effect, and was called after the lost one had started.
+    /// Returns whether a change with no response can no longer take effect, because a conflicting
+    /// change that was invoked after its `started` time has already been linearized.
     fn is_superseded(&self, done: &[u64], at: usize) -> bool {
         let lost = &self.operations[at];
         let newer = |(other, newer): (usize, &Operation)| {
@@ -149,8 +149,8 @@ mod tests {
             verdict(&[wrote.clone(), read(3, 4, 5, "a")]),
             Verdict::NotLinearizable
         );
-        // During the write, a read may return the old or the new route. After a read has returned
-        // the new route, no read may return the old one.
+        // A concurrent read may see either route, but once one sees the new route, later reads must
+        // too.
         let slow = shift(1, 5, "b", Some((9, 9)));
         assert_eq!(
             verdict(&[slow.clone(), read(2, 3, 5, "a")]),
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_without_an_answer_happened_late_or_never_but_once() {
+    fn unacknowledged_write_applies_at_most_once() {
         let lost = shift(1, 5, "b", None);
         assert_eq!(
             verdict(&[lost.clone(), read(2, 3, 5, "a")]),
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn write_without_answer_never_undoes_a_later_one() {
+    fn unacknowledged_write_never_overwrites_a_later_one() {
         let any = |called, to: &str, returned: Option<u64>| Operation {
             called,
             started: called,
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_writes_that_expect_the_same_one_succeeds() {
+    fn writes_expecting_the_same_revision_cannot_both_succeed() {
         let both = [
             shift(1, 5, "b", Some((3, 8))),
             shift(2, 5, "c", Some((4, 9))),

@@ -1,4 +1,4 @@
-//! Replicas of a registry in the test process. [`Harness`] creates them.
+//! An in-process registry cluster, created by [`Harness`].
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -28,21 +28,21 @@ use crate::certificates::Certificates;
 use crate::eventually::eventually;
 use crate::harness::{self, Harness};
 
-/// The role of [`Cluster::operator`].
+/// The role that [`Cluster::operator`] authenticates as.
 const OPERATOR: &str = "operator/ann";
 
-/// The deadline of the operator's requests. On a busy machine, the default can end before the
-/// response. A request that a test expects to fail takes this long.
+/// Timeout for admin requests, since the default is too short for a busy machine. Tests that expect
+/// a request to time out have to wait this long.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// A loopback address that is derived from the id of an instance. Nothing listens there.
+/// Derives a placeholder loopback address from an instance ID. Nothing listens on it.
 pub fn address_of(instance: &str) -> String {
     let hash = |sum: u32, byte: u8| sum.wrapping_mul(31).wrapping_add(byte.into());
     let host = instance.bytes().fold(0, hash) & 0x00ff_ffff;
     format!("{}:1", Ipv4Addr::from(0x7f00_0000 | host))
 }
 
-/// A registry whose replicas can be stopped and started again.
+/// An in-process registry whose replicas can be stopped and restarted.
 #[derive(Debug)]
 pub struct Cluster {
     running: BTreeMap<u64, Node>,
@@ -50,18 +50,18 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `size` replicas with the defaults of [`Harness`], and waits until all of them serve.
+    /// Starts `size` replicas with default [`Harness`] settings and waits until they're ready.
     ///
     /// # Panics
-    /// When a replica cannot start.
+    /// Panics if a replica fails to start.
     pub async fn start(size: u64) -> Cluster {
         Harness::replicas(size).start().await
     }
 
-    /// As [`Cluster::start`], with TLS. [`Cluster::operator`] uses the certificate of an operator.
+    /// Like [`Cluster::start`], but with mTLS. [`Cluster::operator`] uses an operator certificate.
     ///
     /// # Panics
-    /// When a replica cannot start.
+    /// Panics if a replica fails to start.
     pub async fn start_secure(size: u64) -> Cluster {
         Harness::replicas(size).tls().start().await
     }
@@ -70,11 +70,11 @@ impl Cluster {
         let running = BTreeMap::new();
         let mut cluster = Cluster { running, harness };
         let ids = cluster.harness.addresses.keys();
-        // Start them at the same time: each replica waits for the others.
+        // Replicas wait for each other during bootstrap, so they must start concurrently.
         let starting = ids.map(|&id| {
             let mut config = cluster.config(id);
             if config.members.len() == 1 {
-                // With port 0, the replica does not wait for members of an earlier cluster.
+                // Port 0 skips the wait for members of a previous cluster.
                 config
                     .members
                     .insert(ReplicaId(id), "127.0.0.1:0".to_owned());
@@ -102,49 +102,48 @@ impl Cluster {
         }
     }
 
-    /// The data directory of a replica.
+    /// Returns a replica's data directory.
     pub fn data_dir(&self, id: u64) -> PathBuf {
         self.harness.data_dir(id)
     }
 
-    /// The audit file of a replica with TLS.
+    /// Returns the path to a replica's audit log, which is only enabled with TLS.
     pub fn audit_file(&self, id: u64) -> PathBuf {
         self.harness.directory.join(format!("audit-{id}.json"))
     }
 
-    /// Stops a replica gracefully, as on SIGTERM.
+    /// Shuts a replica down gracefully, as SIGTERM would.
     ///
     /// # Panics
-    /// When the replica does not run.
+    /// Panics if the replica isn't running.
     pub async fn stop(&mut self, id: u64) {
         let node = self.running.remove(&id).expect("the replica runs");
         node.shutdown().await;
     }
 
-    /// Deletes the data of a stopped replica.
+    /// Deletes a stopped replica's data.
     ///
     /// # Panics
-    /// When the replica runs, or its directory cannot be removed.
+    /// Panics if the replica is running or its directory can't be removed.
     pub fn destroy(&self, id: u64) {
         assert!(!self.running.contains_key(&id), "the replica still runs");
         std::fs::remove_dir_all(self.data_dir(id)).expect("removed");
     }
 
-    /// Reserves an address for a replica that is started later. Until then nothing listens there.
+    /// Reserves an address for a replica that will be started later.
     ///
     /// # Panics
-    /// When the machine has no free address.
+    /// Panics if no address is available.
     pub fn reserve(&mut self, id: u64) -> SocketAddr {
         let address = unused_address();
         self.harness.addresses.insert(id, address);
         address
     }
 
-    /// Starts a replica with an empty directory, adds it to the cluster without a vote, and waits
-    /// until it serves.
+    /// Starts an empty replica, adds it as a learner and waits until it's ready.
     ///
     /// # Panics
-    /// When the cluster refuses the replica, or the replica has no address ([`Cluster::reserve`]).
+    /// Panics if the cluster rejects the replica or it has no address (see [`Cluster::reserve`]).
     pub async fn join(&mut self, id: u64) {
         let config = self.join_config(id);
         let starting = tokio::spawn(Node::start(config));
@@ -170,7 +169,7 @@ impl Cluster {
         self.running.insert(id, node);
     }
 
-    /// The configuration of a replica that joins the cluster.
+    /// Returns the configuration for a replica that joins the running cluster.
     pub fn join_config(&self, id: u64) -> Config {
         let mut config = self.config(id);
         config.members.retain(|member, _| *member == ReplicaId(id));
@@ -181,15 +180,15 @@ impl Cluster {
         config
     }
 
-    /// The configuration of an initial member of the cluster.
+    /// Returns the configuration for one of the cluster's initial members.
     pub fn initial_member_config(&self, id: u64) -> Config {
         self.config(id)
     }
 
-    /// Waits until a running replica stops without a request of the test, and returns the reason.
+    /// Waits for a replica to exit on its own, and returns the reason.
     ///
     /// # Panics
-    /// When the replica does not run.
+    /// Panics if the replica isn't running.
     pub async fn wait_for_exit(&mut self, id: u64) -> String {
         let node = self.running.remove(&id).expect("the replica runs");
         let reason = node.failed().await;
@@ -197,12 +196,12 @@ impl Cluster {
         reason
     }
 
-    /// Starts a stopped replica from its directory, at its old address.
+    /// Restarts a stopped replica with the same address and data directory.
     ///
     /// # Panics
-    /// When the replica cannot start.
+    /// Panics if the replica fails to start.
     pub async fn restart(&mut self, id: u64) {
-        // A process that another test is starting has a copy of the old listener until its `exec`.
+        // A child forked by another test may hold a copy of the old listener until its `exec`.
         let is_closed = async || {
             TcpStream::connect(self.harness.addresses[&id])
                 .await
@@ -216,35 +215,32 @@ impl Cluster {
         self.running.insert(id, node.expect("the replica starts"));
     }
 
-    /// Waits until every running replica serves.
+    /// Waits until every running replica is ready.
     ///
     /// # Panics
-    /// When a replica has failed.
+    /// Panics if a replica has failed.
     pub async fn wait_until_all_ready(&self) {
         for node in self.running.values() {
             node.ready().await.expect("the replica serves");
         }
     }
 
-    /// The ids of the running replicas.
+    /// Returns the IDs of the running replicas.
     pub fn running(&self) -> Vec<u64> {
         self.running.keys().copied().collect()
     }
 
-    /// The addresses of all replicas, running or not, in the format of `--endpoints`.
+    /// Returns an `--endpoints` value listing all replicas, including stopped ones.
     pub fn endpoints(&self) -> String {
         self.harness.endpoints_for(self.harness.addresses.keys())
     }
 
-    /// The address of a replica.
+    /// Returns a replica's address.
     pub fn address(&self, id: u64) -> SocketAddr {
         self.harness.addresses[&id]
     }
 
-    /// An admin client that uses any available replica.
-    ///
-    /// # Panics
-    /// Never: the addresses are valid.
+    /// Returns an admin client that uses any available replica.
     pub fn operator(&self) -> AdminClient {
         AdminClient::new(self.replicas(&self.endpoints())).with_timeout(DEADLINE)
     }
@@ -257,10 +253,10 @@ impl Cluster {
         }
     }
 
-    /// The certificates of a cluster with TLS.
+    /// Returns the cluster's certificates.
     ///
     /// # Panics
-    /// When the cluster has no TLS.
+    /// Panics if TLS is disabled.
     pub fn certificates(&self) -> &Certificates {
         self.harness
             .certificates
@@ -268,24 +264,21 @@ impl Cluster {
             .expect("a cluster with TLS")
     }
 
-    /// An admin client that uses only this replica.
-    ///
-    /// # Panics
-    /// Never: the address is valid.
+    /// Returns an admin client pinned to one replica.
     pub fn operator_for(&self, id: u64) -> AdminClient {
         AdminClient::new(self.replicas(&self.address(id).to_string())).with_timeout(DEADLINE)
     }
 
-    /// The address for xDS clients of a running replica. It changes with each start.
+    /// Returns a replica's xDS address, which changes on every restart.
     ///
     /// # Panics
-    /// When the replica does not run.
+    /// Panics if the replica isn't running.
     pub fn xds_address(&self, id: u64) -> SocketAddr {
         let address = self.running[&id].listeners().xds;
         address.expect("xDS is enabled")
     }
 
-    /// A channel to one replica, authenticated as an operator if the cluster uses TLS.
+    /// Returns a channel to one replica, authenticated as an operator if TLS is enabled.
     pub fn channel(&self, id: u64) -> Channel {
         match &self.harness.certificates {
             Some(_) => self.channel_as(id, OPERATOR),
@@ -297,17 +290,17 @@ impl Cluster {
         Endpoint::from_shared(format!("http://{}", self.address(id))).expect("a valid address")
     }
 
-    /// A channel to one replica with the certificate of a role, such as `service/catalog`.
+    /// Returns a channel to one replica, authenticated as a role such as `service/catalog`.
     ///
     /// # Panics
-    /// When the cluster has no TLS.
+    /// Panics if TLS is disabled.
     pub fn channel_as(&self, id: u64, role: &str) -> Channel {
         self.endpoint(id)
             .connect_with_connector_lazy(self.connector(id, role))
     }
 
-    /// Like [`Cluster::channel_as`], but the HTTP/2 window of its streams is 0: the replica can
-    /// send no message.
+    /// Like [`Cluster::channel_as`], but with a zero HTTP/2 stream window, which blocks the replica
+    /// from sending messages.
     pub fn stalled_channel_as(&self, id: u64, role: &str) -> Channel {
         let endpoint = self.endpoint(id).initial_stream_window_size(0);
         endpoint.connect_with_connector_lazy(self.connector(id, role))
@@ -323,26 +316,27 @@ impl Cluster {
         Connector::new(credentials, expected, false)
     }
 
-    /// A plain gRPC client for the discovery API of one replica.
+    /// Returns a raw `Discovery` client for one replica.
     pub fn discovery(&self, id: u64) -> DiscoveryClient<Channel> {
         DiscoveryClient::new(self.channel(id))
     }
 
-    /// A plain gRPC client for the registration API of one replica.
+    /// Returns a raw `Registration` client for one replica.
     pub fn registration(&self, id: u64) -> RegistrationClient<Channel> {
         RegistrationClient::new(self.channel(id))
     }
 
-    /// A plain gRPC client for the routing API of one replica.
+    /// Returns a raw `Routing` client for one replica.
     pub fn routing(&self, id: u64) -> RoutingClient<Channel> {
         RoutingClient::new(self.channel(id))
     }
 
-    /// Registers an instance through replica `id`, at an address where nothing listens. The
-    /// instance sends no keepalives. Its lease lasts longer than a test.
+    /// Registers a placeholder instance through replica `id`.
+    ///
+    /// Nothing listens on its address, and its 10-minute lease outlasts a test without keepalives.
     ///
     /// # Panics
-    /// When the registry refuses the registration.
+    /// Panics if the registration is rejected.
     pub async fn register(
         &self,
         id: u64,
@@ -354,10 +348,10 @@ impl Cluster {
             .await
     }
 
-    /// As [`Cluster::register`], at an address where a server may listen.
+    /// Like [`Cluster::register`], but with an explicit address.
     ///
     /// # Panics
-    /// When the registry refuses the registration.
+    /// Panics if the registration is rejected.
     pub async fn register_at(
         &self,
         id: u64,
@@ -384,10 +378,10 @@ impl Cluster {
         registered.expect("registered").into_inner()
     }
 
-    /// The status of all replicas, as replica `id` returns it.
+    /// Fetches the status of every replica from replica `id`.
     ///
     /// # Panics
-    /// When the replica does not answer.
+    /// Panics if the request fails.
     pub async fn status(&self, id: u64) -> Vec<ReplicaStatus> {
         let response = ClusterClient::new(self.channel(id))
             .status(StatusRequest {})
@@ -398,10 +392,10 @@ impl Cluster {
             .replicas
     }
 
-    /// Waits until the cluster has a leader, and returns the leader's id.
+    /// Waits for a leader and returns its ID.
     ///
     /// # Panics
-    /// When the cluster has no leader in time.
+    /// Panics if no leader is elected in time.
     pub async fn leader(&self) -> u64 {
         let request = *self.running.keys().next().expect("a running replica");
         let is_leader = |status: &&ReplicaStatus| status.role() == ReplicaRole::Leader;

@@ -1,20 +1,19 @@
-//! Waits for a condition, with a time limit. Tests use these functions instead of a fixed sleep.
+//! Helpers for polling a condition with a timeout. Use these instead of fixed sleeps.
 
 use std::fmt::Debug;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// The time limit for a condition, long enough for a busy machine. Only a test that fails waits
-/// this long.
+/// How long to wait for a condition. This allows for a busy machine, and only slows failing tests.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Calls `poll` until its answer satisfies `is_done`, and returns that answer.
+/// Calls `poll` until its result satisfies `is_done`, and returns that result.
 ///
 /// # Panics
-/// After [`WAIT_TIMEOUT`], with `description` and the last answer.
+/// Panics if [`WAIT_TIMEOUT`] elapses, reporting `description` and the last result.
 pub async fn eventually<T: Debug>(
     description: &str,
     mut poll: impl AsyncFnMut() -> T,
@@ -28,7 +27,7 @@ pub async fn eventually<T: Debug>(
         }
         assert!(
             Instant::now() < deadline,
-            "waited {WAIT_TIMEOUT:?} for {description}; the last answer was {response:?}"
+            "waited {WAIT_TIMEOUT:?} for {description}; the last result was {response:?}"
         );
         sleep(POLL_INTERVAL).await;
     }
@@ -37,21 +36,21 @@ pub async fn eventually<T: Debug>(
 /// Waits until `condition` is true.
 ///
 /// # Panics
-/// After [`WAIT_TIMEOUT`], with `description`.
+/// Panics if [`WAIT_TIMEOUT`] elapses, reporting `description`.
 pub async fn until(description: &str, mut condition: impl FnMut() -> bool) {
     eventually(description, async || condition(), |is_true| *is_true).await;
 }
 
-/// Calls `poll` until it returns a value. For tests without an async runtime.
+/// Blocks the current thread until `poll` returns a value.
 ///
 /// # Panics
-/// After [`WAIT_TIMEOUT`], with `description`.
+/// Panics if [`WAIT_TIMEOUT`] elapses, reporting `description`.
 pub fn wait_until<T>(description: &str, poll: impl FnMut() -> Option<T>) -> T {
     wait_at_most(WAIT_TIMEOUT, poll)
         .unwrap_or_else(|| panic!("waited {WAIT_TIMEOUT:?} for {description}"))
 }
 
-/// Calls `poll` until it returns a value, or until `timeout` has passed.
+/// Blocks the current thread until `poll` returns a value or `timeout` elapses.
 pub fn wait_at_most<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
     let deadline = std::time::Instant::now() + timeout;
     loop {
@@ -68,7 +67,7 @@ pub fn wait_at_most<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -
 /// Awaits `future` without letting Tokio's paused clock skip ahead while it waits for I/O.
 ///
 /// # Panics
-/// After [`WAIT_TIMEOUT`] of real time, with `description`.
+/// Panics if [`WAIT_TIMEOUT`] elapses in real time, reporting `description`.
 pub async fn without_auto_advance<T>(description: &str, future: impl Future<Output = T>) -> T {
     // Tokio doesn't advance the clock while a blocking task is running.
     let (_running, finished) = std::sync::mpsc::channel::<()>();

@@ -1,26 +1,26 @@
-//! Reads `tests/vectors/response_features.json`, which has examples of the traits of responses.
+//! Loads the response feature test vectors from `tests/vectors/response_features.json`.
 
 use serde::Deserialize;
 
-/// The usual response of a control, a response of the canary, and what a caller reports about it.
+/// A pair of control and canary responses, and the differences that a caller should report.
 #[derive(Debug, Deserialize)]
 pub struct Case {
-    /// It is also a valid segment of a method's name.
+    /// The case's name, which is also valid as a segment of a method name.
     pub name: String,
-    /// The response of the control.
+    /// The control's usual response.
     pub control: Response,
-    /// The response of the canary.
+    /// The canary's response.
     pub canary: Response,
-    /// The traits that the canary has lost.
+    /// Features missing from the canary's response.
     pub lost: Vec<String>,
-    /// Whether fields were compared.
+    /// Whether the caller should compare body fields.
     pub has_fields: bool,
 }
 
-/// A response with the status 200.
+/// An HTTP 200 response.
 #[derive(Debug, Deserialize)]
 pub struct Response {
-    /// Names and values.
+    /// Headers as (name, value) pairs.
     pub headers: Vec<(String, String)>,
     body: String,
 }
@@ -30,7 +30,7 @@ struct File {
     cases: Vec<Case>,
 }
 
-/// All cases.
+/// Returns all test cases.
 pub fn cases() -> Vec<Case> {
     let file: File =
         serde_json::from_str(include_str!("../vectors/response_features.json")).expect("valid");
@@ -38,7 +38,7 @@ pub fn cases() -> Vec<Case> {
 }
 
 impl Response {
-    /// The bytes of its body.
+    /// Returns the body encoded as Latin-1, with `LONG` expanded to 8,190 bytes of padding.
     pub fn body(&self) -> Vec<u8> {
         let text = self.body.replace("LONG", &"x".repeat(8_190));
         text.chars().map(|character| character as u8).collect()

@@ -1,8 +1,8 @@
-//! The one way in which tests start a registry.
+//! The common entry point for starting a registry in tests.
 //!
-//! A [`Harness`] has the addresses, directories, certificates and flags of the replicas. It starts
-//! them in the test process ([`Cluster`]), or as processes of `trimtab serve` ([`Registry`]). Both
-//! get the same flags. Tests in other languages use it through the program `test-registry`.
+//! A [`Harness`] holds the replicas' addresses, directories, certificates and flags. It can run the
+//! same configuration in-process ([`Cluster`]) or as `trimtab serve` subprocesses ([`Registry`]).
+//! Tests in other languages use it through the `test-registry` binary.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,40 +18,40 @@ use crate::certificates::Certificates;
 use crate::cluster::Cluster;
 use crate::registry::Registry;
 
-/// The longest timeout that a replica accepts. With the default of `trimtab serve`, a busy machine
-/// causes elections. This timeout does not delay the first election, nor the one after a leader was
-/// stopped or killed.
+/// The maximum allowed election timeout, which avoids spurious elections on a busy machine. It
+/// doesn't delay the initial election, or failover after the leader is stopped or killed.
 const LONG_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The settings of a registry that a test is about to start.
+/// A builder for test registries.
 #[derive(Debug)]
 pub struct Harness {
     pub(crate) addresses: BTreeMap<u64, SocketAddr>,
-    /// The addresses of the other protocols, by replica and by the name of their flag.
+    /// Listen addresses for additional protocols, keyed by replica ID and flag name.
     pub(crate) ports: BTreeMap<(u64, &'static str), String>,
-    /// `None`: the default of `trimtab serve`.
+    /// `None` uses the production default.
     election_timeout: Option<Duration>,
     flags: Vec<String>,
-    /// `None`: without TLS.
+    /// `None` disables TLS.
     pub(crate) certificates: Option<Certificates>,
     pub(crate) directory: PathBuf,
     _temporary: Option<TempDir>,
 }
 
 impl Harness {
-    /// Replicas with the ids 1 to `count`, on loopback addresses of their own. Take more than one
-    /// only if the test is about something that crosses replicas.
+    /// Configures replicas 1 to `count`, each on its own loopback address.
+    ///
+    /// Use a single replica unless the test covers interaction between replicas.
     ///
     /// # Panics
-    /// When no temporary directory can be created.
+    /// Panics if a temporary directory can't be created.
     pub fn replicas(count: u64) -> Self {
         Self::at((0..count).map(|_| unused_address()))
     }
 
-    /// Replicas with the ids 1, 2 and so on, which reach each other at these addresses.
+    /// Configures one replica per address, with IDs starting at 1.
     ///
     /// # Panics
-    /// When no temporary directory can be created.
+    /// Panics if a temporary directory can't be created.
     pub fn at(addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
         let temporary = TempDir::new().expect("a temporary directory");
         Self {
@@ -65,8 +65,9 @@ impl Harness {
         }
     }
 
-    /// Uses the election timeout of production. This is for tests in which the leader hangs or is
-    /// cut off. Such a test must expect an election at any time.
+    /// Uses the production election timeout, for tests that freeze or partition the leader.
+    ///
+    /// These tests must tolerate an election at any time.
     pub fn default_election_timeout(mut self) -> Self {
         self.election_timeout = None;
         self
@@ -78,15 +79,16 @@ impl Harness {
         self
     }
 
-    /// Adds flags of `trimtab serve` for all replicas.
+    /// Passes extra `trimtab serve` flags to every replica.
     pub fn flags(mut self, flags: &[impl AsRef<str>]) -> Self {
         let flags = flags.iter().map(|flag| flag.as_ref().to_owned());
         self.flags.extend(flags);
         self
     }
 
-    /// Serves other protocols: `xds`, `dns`, `eureka` or `http`. [`Registry::port`] returns their
-    /// addresses, which stay the same after a restart.
+    /// Enables additional protocols: `xds`, `dns`, `eureka` or `http`.
+    ///
+    /// [`Registry::port`] returns their addresses, which are stable across restarts.
     pub fn ports(mut self, names: &[&'static str]) -> Self {
         for id in self.addresses.keys() {
             let port = |name: &&'static str| ((*id, *name), unused_address().to_string());
@@ -95,48 +97,48 @@ impl Harness {
         self
     }
 
-    /// Uses TLS, with the certificates of a new CA. The source `deploying` may ship releases.
+    /// Enables mTLS with a new CA, and gives deployer permissions to the source named `deploying`.
     pub fn tls(self) -> Self {
         self.certificates(Certificates::default())
     }
 
-    /// As [`Harness::tls`], with an existing CA.
+    /// Like [`Harness::tls`], but with an existing CA.
     pub fn certificates(mut self, certificates: Certificates) -> Self {
         self.certificates = Some(certificates);
         self
     }
 
-    /// Keeps data and logs in an existing directory, which stays after the test.
+    /// Stores data and logs in an existing directory, which isn't deleted after the test.
     pub fn directory(mut self, directory: &Path) -> Self {
         self.directory = directory.to_owned();
         self._temporary = None;
         self
     }
 
-    /// Starts the replicas in this process, and waits until all of them serve.
+    /// Starts the replicas in-process and waits until they're ready.
     ///
     /// # Panics
-    /// When a replica cannot start.
+    /// Panics if a replica fails to start.
     pub async fn start(self) -> Cluster {
         Cluster::new(self.with_hosts()).await
     }
 
-    /// Starts the replicas as processes of `binary`, and waits until all of them serve.
+    /// Starts the replicas as subprocesses and waits until they're ready.
     ///
     /// # Panics
-    /// When a replica cannot start.
+    /// Panics if a replica fails to start.
     pub fn spawn(self, binary: impl AsRef<Path>) -> Registry {
         let mut registry = self.prepare(binary);
         registry.start(&registry.ids());
         registry
     }
 
-    /// As [`Harness::spawn`], but the test starts each replica itself.
+    /// Like [`Harness::spawn`], but leaves it to the test to start each replica.
     pub fn prepare(self, binary: impl AsRef<Path>) -> Registry {
         Registry::new(self.with_hosts(), binary.as_ref())
     }
 
-    /// Adds the hosts of the replicas to the certificates, because some clients verify them.
+    /// Adds the replicas' IP addresses to the certificates, for clients that verify hostnames.
     fn with_hosts(mut self) -> Self {
         if let Some(certificates) = &mut self.certificates {
             let main = self.addresses.values().map(SocketAddr::to_string);
@@ -151,13 +153,13 @@ impl Harness {
         self.directory.join(format!("data-{id}"))
     }
 
-    /// The addresses of these replicas, in the format of `--endpoints`.
+    /// Returns an `--endpoints` value listing the given replicas.
     pub(crate) fn endpoints_for<'a>(&self, ids: impl IntoIterator<Item = &'a u64>) -> String {
         let addresses = ids.into_iter().map(|id| self.addresses[id].to_string());
         Vec::from_iter(addresses).join(",")
     }
 
-    /// The flags of a replica, except those that say where it and the other replicas listen.
+    /// Returns a replica's flags, excluding its main listen address and its peers.
     pub(crate) fn arguments(&self, id: u64) -> Vec<String> {
         let mut arguments = vec![
             format!("--id={id}"),
@@ -178,10 +180,10 @@ impl Harness {
     }
 }
 
-/// The settings of a replica without peers, for a test that prepares the data directory itself.
+/// Returns a single-replica configuration, for tests that set up their own data directory.
 ///
 /// # Panics
-/// When `trimtab serve` would refuse them.
+/// Panics if the configuration is invalid.
 pub fn config_at(address: SocketAddr, data_dir: &Path) -> Config {
     config(vec![
         format!("--listen={address}"),
@@ -190,10 +192,10 @@ pub fn config_at(address: SocketAddr, data_dir: &Path) -> Config {
     ])
 }
 
-/// The settings that these flags of `trimtab serve` give, without the variables of the environment.
+/// Parses `trimtab serve` flags into a configuration, ignoring environment variables.
 pub(crate) fn config(arguments: Vec<String>) -> Config {
     let serve = ServeArgs::augment_args(clap::Command::new("serve").no_binary_name(true));
-    // In the program, `--tls` is a flag of all commands.
+    // `--tls` is a global CLI flag, so `ServeArgs` doesn't declare it.
     let tls = Arg::new("tls")
         .long("tls")
         .value_parser(value_parser!(PathBuf));

@@ -1,81 +1,83 @@
-//! A history of requests about routes with their answers, and a simple model of the registry.
+//! Recorded route operations, and the sequential model used to check their linearizability.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Routes by service name, as a client recorded them.
+/// The routes that a client observed, keyed by service.
 pub type Routes = BTreeMap<String, ObservedRoute>;
 
-/// A route in an answer.
+/// A route returned by the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObservedRoute {
     /// The revision at which the route took effect.
     pub revision: u64,
-    /// The route as text. Equal routes must have equal texts.
+    /// A canonical text form of the route, used for equality checks.
     pub route: String,
 }
 
 /// A request to read or change routes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum RouteRequest {
-    /// Read the routes of these services.
+    /// Reads the routes of the given services.
     Read(Vec<String>),
-    /// Shift routes: for each service its name, the expected revision and the new route.
+    /// Sets routes, given as (service, expected revision, new route).
     Shift(Vec<(String, Option<u64>, String)>),
-    /// Undo the last change: the service and the expected revision.
+    /// Undoes a service's last change, optionally conditional on its revision.
     Undo(String, Option<u64>),
-    /// Roll back a group: the service and the expected revision.
+    /// Rolls back one of a service's groups, optionally conditional on the route's revision.
     RollbackGroup(String, Option<u64>),
 }
 
-/// The answer to a request.
+/// The response to a [`RouteRequest`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum RouteResponse {
     /// The routes that were read.
     Read(Routes),
-    /// These routes changed, all at this revision.
+    /// The given routes changed atomically at the given revision.
     Changed(u64, Routes),
-    /// The routes were already as requested.
+    /// The routes already matched the request.
     Unchanged,
-    /// Refused because the route of a service had another revision than expected.
+    /// Rejected because a route wasn't at the expected revision.
     Mismatch {
-        /// The service.
+        /// The service whose revision didn't match.
         service: String,
-        /// The revision of its route.
+        /// The route's actual revision.
         current: u64,
     },
-    /// Refused for a reason that is not part of the model, such as readiness or groups.
+    /// Rejected for a reason that isn't modeled, such as readiness or group state.
     Rejected,
 }
 
-/// One operation. Without an answer, it may have taken effect or not. It can take effect only after
-/// its call, and before any change of the same service that was called after `started`.
+/// A request, its response and their timing.
+///
+/// An operation with no response may or may not have taken effect. If it did, that happened after
+/// `called`, and before any change to the same service that was invoked after `started`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Operation {
-    /// The time of the call, on a clock that all operations of a history share.
+    /// Invocation time, on a clock shared by the whole history.
     pub called: u64,
-    /// The latest time at which the client can have read the registry's revision for the request.
-    /// If the operation has no answer, a change that was called after this time prevents it.
+    /// Upper bound on when the client read the registry revision that it sent with the request.
+    /// Changes invoked after this time supersede an operation with no response.
     pub started: u64,
-    /// The time of the answer.
+    /// When the response arrived, if it did.
     pub returned: Option<u64>,
     /// The request.
     pub request: RouteRequest,
-    /// The answer.
+    /// The response, or `None` if the outcome is unknown.
     pub response: Option<RouteResponse>,
 }
 
-/// The revision of a route in the model.
+/// What the model knows about a route's revision.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Revision {
     Known(u64),
-    /// The unknown revision of a change without an answer. It is greater than this number.
+    /// Not observed yet, but known to be greater than this value.
     After(u64),
 }
 
 impl Revision {
-    /// The revision after an answer contained `found`. `None` if `found` contradicts the model.
+    /// Narrows the revision to the observed value, or returns `None` if that contradicts the model.
     fn is(&self, found: u64) -> Option<Revision> {
         let fits = match self {
             Self::Known(known) => *known == found,
@@ -95,16 +97,14 @@ impl Revision {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct ServiceModel {
     revision: Revision,
-    /// All known routes, oldest first. The last one is the current route. An undo restores the one
-    /// before it.
+    /// The undo stack, with the current route on top.
     routes: Vec<String>,
-    /// Whether earlier routes are unknown. This is so after the rollback of a group, because the
-    /// model has no groups.
+    /// Whether earlier routes are unknown. Set by a group rollback, since groups aren't modeled.
     is_truncated: bool,
 }
 
 impl ServiceModel {
-    /// Whether this can be the current route. If the current route is unknown, sets it.
+    /// Returns whether `route` could be the current route, adopting it if none is known.
     fn is(&mut self, route: &str) -> bool {
         if self.is_truncated && self.routes.is_empty() {
             self.routes.push(route.to_owned());
@@ -113,12 +113,12 @@ impl ServiceModel {
     }
 }
 
-/// A model of the registry that has only routes.
+/// A sequential model of the registry's routes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Model(BTreeMap<String, ServiceModel>);
 
 impl Model {
-    /// The state before the first operation.
+    /// Creates a model with the given initial routes.
     pub fn new(routes: &Routes) -> Self {
         let service_model = |reported: &ObservedRoute| ServiceModel {
             revision: Revision::Known(reported.revision),
@@ -132,8 +132,9 @@ impl Model {
         )
     }
 
-    /// The state after an operation. `None` if the operation cannot have this answer in this state.
-    /// An operation without an answer counts as successful.
+    /// Returns the state after `operation`, or `None` if its response is impossible in this state.
+    ///
+    /// An operation with no response is assumed to have succeeded.
     pub fn step(&self, operation: &Operation) -> Option<Model> {
         let mut next = self.clone();
         match (&operation.request, &operation.response) {
@@ -150,8 +151,8 @@ impl Model {
                 let service = next.0.get_mut(service)?;
                 service.revision = service.revision.is(*current)?;
             }
-            // The registry checks the services one after another. For each service, it compares the
-            // revision first.
+            // The registry validates services in order, checking each one's revision first, so at
+            // least the first service's revision must have matched.
             (_, Some(RouteResponse::Rejected)) => {
                 let first = operation.services().first().copied()?;
                 next.expect(operation, first)?;
@@ -226,8 +227,8 @@ impl Model {
 }
 
 impl Operation {
-    /// Whether this operation prevents `other` after it took effect. It must change the same
-    /// service, with another result.
+    /// Returns whether this operation, once applied, prevents `other` from taking effect by making
+    /// a different change to the same service.
     pub(crate) fn supersedes(&self, other: &Operation) -> bool {
         let is_applied = matches!(
             self.response,
@@ -239,8 +240,8 @@ impl Operation {
         self.is_change() && is_applied && self.services().iter().any(is_newer)
     }
 
-    /// Whether both operations request the same change of a service. Then either of them can be the
-    /// last one.
+    /// Returns whether both operations make the same change to `service`, in which case either may
+    /// be applied last.
     fn requests_same_change(&self, other: &Operation, service: &str) -> bool {
         match (&self.request, &other.request) {
             (RouteRequest::Shift(one), RouteRequest::Shift(other)) => {
@@ -256,7 +257,7 @@ impl Operation {
         }
     }
 
-    /// Whether the operation requests a change.
+    /// Returns whether the operation is a write.
     pub fn is_change(&self) -> bool {
         !matches!(self.request, RouteRequest::Read(_))
     }

@@ -1,4 +1,4 @@
-//! Instances of the demo service. A test chooses how they respond.
+//! Demo service instances with configurable behavior.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,10 +14,10 @@ use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
 use crate::address::unused_address;
 use crate::server::Server;
 
-/// A running instance. A test can kill it like a process: its connections and their calls break.
+/// An in-process instance. Killing it drops its connections and in-flight requests, like a crash.
 #[derive(Debug)]
 pub struct Instance {
-    /// The instance id, unique within the service.
+    /// The instance ID, unique within the service.
     pub id: String,
     /// The release that the instance runs.
     pub group: String,
@@ -25,17 +25,17 @@ pub struct Instance {
     state: Arc<State>,
 }
 
-/// How an instance responds to calls.
+/// How an instance handles requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Behavior {
-    /// It responds immediately.
+    /// Responds immediately.
     #[default]
     Responds,
-    /// It responds after this time.
+    /// Responds after a delay.
     RespondsAfter(Duration),
-    /// It responds with this error.
+    /// Fails with the given status code.
     Fails(Code),
-    /// It does not respond until its behaviour changes.
+    /// Holds requests until the behavior changes.
     Hangs,
 }
 
@@ -57,19 +57,18 @@ struct Service {
 }
 
 impl Instance {
-    /// Starts an instance on a free port of 127.0.0.1.
+    /// Starts an instance on an unused loopback address.
     ///
     /// # Panics
-    /// When no port is free.
+    /// Panics if no address is available.
     pub fn start(group: &str, id: &str) -> Instance {
         Instance::start_at(&unused_address().to_string(), group, id)
     }
 
-    /// Starts an instance at an address. The address may belong to an instance that was just
-    /// killed.
+    /// Starts an instance at `address`, waiting for any previous server to release it.
     ///
     /// # Panics
-    /// When the address does not become free.
+    /// Panics if the address can't be bound in time.
     pub fn start_at(address: &str, group: &str, id: &str) -> Instance {
         let state = Arc::new(State::default());
         let service = CatalogServer::new(Service {
@@ -93,54 +92,54 @@ impl Instance {
         }
     }
 
-    /// Starts the instances `GROUP-0`, `GROUP-1` and so on.
+    /// Starts `count` instances named `GROUP-0`, `GROUP-1` and so on.
     ///
     /// # Panics
-    /// As [`Instance::start`].
+    /// Panics if there aren't enough addresses available.
     pub fn start_group(group: &str, count: usize) -> Vec<Instance> {
         let ids = (0..count).map(|number| format!("{group}-{number}"));
         ids.map(|id| Instance::start(group, &id)).collect()
     }
 
-    /// The address that the instance listens on.
+    /// Returns the listen address.
     pub fn address(&self) -> String {
         self.server.address()
     }
 
-    /// The number of calls that the instance has received.
+    /// Returns the number of requests received.
     pub fn requests(&self) -> u64 {
         self.state.requests.load(Ordering::SeqCst)
     }
 
-    /// The number of calls to which the instance has not responded yet.
+    /// Returns the number of in-flight requests.
     pub fn in_flight(&self) -> u64 {
         self.state.in_flight.load(Ordering::SeqCst)
     }
 
-    /// The metadata of the newest call.
+    /// Returns the most recent request's metadata.
     pub fn metadata(&self) -> MetadataMap {
         let metadata = self.state.metadata.lock();
         metadata.clone()
     }
 
-    /// Changes how the instance responds to calls, including calls that hang.
+    /// Changes the behavior for both new and currently hanging requests.
     pub fn set_behavior(&self, behavior: Behavior) {
         self.state.behavior.send_replace(behavior);
     }
 
-    /// Stops the instance gracefully: it accepts no more connections, and ends after its last call.
+    /// Stops accepting connections and waits for in-flight requests to complete.
     pub async fn shut_down(&self) {
         self.state.shutdown.notify_one();
         self.state.ended.notified().await;
     }
 
-    /// Kills the instance without waiting for its calls.
+    /// Kills the instance without waiting for in-flight requests.
     pub fn kill(&mut self) {
         self.server.kill();
     }
 }
 
-/// The number of calls that these instances have received together.
+/// Returns the total number of requests that `instances` have received.
 pub fn requests(instances: &[Instance]) -> u64 {
     instances.iter().map(Instance::requests).sum()
 }

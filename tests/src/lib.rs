@@ -1,10 +1,12 @@
-//! Code that tests share: registries, programs, calls, and waiting for a condition. The README.md
-//! of this crate lists the helpers.
+//! Shared test support for running registries, subprocesses, instances and traffic.
+//!
+//! Most tests start a registry with [`harness::Harness`], act on it, and poll for the result with
+//! [`eventually::eventually`]. This crate's README lists the helpers.
 
 #![allow(
     clippy::expect_used,
     clippy::panic,
-    reason = "a test fails by panicking, and so does what sets it up"
+    reason = "test helpers report failures by panicking"
 )]
 
 pub mod address;

@@ -1,4 +1,4 @@
-//! Changes by an operator. Each function waits until all callers use the change.
+//! Admin operations that wait for every caller to acknowledge the change.
 
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::{
@@ -9,11 +9,10 @@ use trimtab_proto::v1::Rule;
 use crate::cluster::Cluster;
 
 impl Cluster {
-    /// Sets the weights of a service, in parts per 10,000, and waits until all callers use them.
-    /// Returns the revision.
+    /// Force-sets a service's weights in basis points, waits for acks and returns the revision.
     ///
     /// # Panics
-    /// When the registry refuses the change.
+    /// Panics if the change is rejected.
     pub async fn shift(&self, service: &str, weights: &[(&str, u32)]) -> u64 {
         let weights = weights
             .iter()
@@ -36,10 +35,10 @@ impl Cluster {
         revision
     }
 
-    /// Replaces the rules of a service, and waits until all callers use them.
+    /// Replaces a service's rules and waits for acks.
     ///
     /// # Panics
-    /// When the registry refuses the change.
+    /// Panics if the change is rejected.
     pub async fn set_rules(&self, service: &str, rules: Vec<Rule>) {
         let shifts = [ServiceShift {
             rules: Some(rules),
@@ -54,11 +53,10 @@ impl Cluster {
         wait_for_acks(&operator, service, changed.expect("changed").revision).await;
     }
 
-    /// Drains or undrains an instance, or sets its capacity, and waits until all callers use the
-    /// change.
+    /// Drains an instance, undrains it or sets its capacity, then waits for acks.
     ///
     /// # Panics
-    /// When the registry refuses the change.
+    /// Panics if the change is rejected.
     pub async fn adjust(&self, service: &str, instance: &str, adjustment: Adjustment) {
         let adjustment = InstanceAdjustment {
             service: service.to_owned(),

@@ -1,4 +1,4 @@
-//! Child processes that end with the test that started them.
+//! Child processes that are cleaned up when their test finishes.
 
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -15,15 +15,14 @@ use serde_json::Value;
 
 use crate::eventually::{WAIT_TIMEOUT, wait_until};
 
-/// A command without the `TRIMTAB_*` variables of the environment.
+/// Creates a command that doesn't inherit `TRIMTAB_*` environment variables.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     clear_trimtab_env(&mut command);
     command
 }
 
-/// A command whose output a test reads. The output does not depend on the user or the terminal of
-/// the test run.
+/// Creates a command whose output doesn't depend on the current user or terminal.
 pub fn user_command(program: impl AsRef<OsStr>, arguments: &[&str]) -> Command {
     let mut command = command(program);
     command
@@ -35,11 +34,12 @@ pub fn user_command(program: impl AsRef<OsStr>, arguments: &[&str]) -> Command {
     command
 }
 
-/// The command of an example of the client crate. `cargo test` builds the examples, but not with
-/// `--test`.
+/// Creates a command that runs one of the client crate's examples.
+///
+/// `cargo test` builds the examples unless it's run with `--test`.
 ///
 /// # Panics
-/// When this test does not run in a directory of Cargo.
+/// Panics if the test binary isn't in a Cargo target directory.
 pub fn example(name: &str) -> Command {
     // Cargo builds tests in `target/*/deps`, and examples in `target/*/examples`.
     let test = std::env::current_exe().expect("a path");
@@ -47,7 +47,7 @@ pub fn example(name: &str) -> Command {
     user_command(built.join("examples").join(name), &[])
 }
 
-/// Removes the `TRIMTAB_*` variables of the environment from a command.
+/// Prevents `command` from inheriting `TRIMTAB_*` environment variables.
 pub fn clear_trimtab_env(command: &mut Command) {
     for (variable, _) in std::env::vars_os() {
         if variable.to_string_lossy().starts_with("TRIMTAB_") {
@@ -56,32 +56,32 @@ pub fn clear_trimtab_env(command: &mut Command) {
     }
 }
 
-/// Opens `NAME.log` in `directory`, to append to it.
+/// Opens `NAME.log` in `directory` for appending.
 ///
 /// # Panics
-/// When the file cannot be opened.
+/// Panics if the file can't be opened.
 pub fn log_file(name: &str, directory: &Path) -> File {
     let path = directory.join(format!("{name}.log"));
     let log = OpenOptions::new().create(true).append(true).open(path);
     log.expect("a log file")
 }
 
-/// The result of a command that has ended.
+/// The output of a finished command.
 #[derive(Debug)]
 pub struct CommandOutput {
-    /// The exit code. `None`: a signal ended the command.
+    /// The exit code, or `None` if the process was killed by a signal.
     pub code: Option<i32>,
-    /// What the command printed as its result.
+    /// Standard output, which contains the result.
     pub stdout: String,
-    /// What the command printed as progress, warnings and errors.
+    /// Standard error, which contains progress, warnings and errors.
     pub stderr: String,
 }
 
 impl CommandOutput {
-    /// Takes the output of a command.
+    /// Decodes a command's output.
     ///
     /// # Panics
-    /// When the output is not UTF-8.
+    /// Panics if the output isn't UTF-8.
     pub fn new(output: Output) -> Self {
         Self {
             code: output.status.code(),
@@ -90,10 +90,10 @@ impl CommandOutput {
         }
     }
 
-    /// The JSON that the command printed.
+    /// Parses stdout as JSON.
     ///
     /// # Panics
-    /// When the exit code is not 0, or the output is not JSON.
+    /// Panics if the command failed or stdout isn't valid JSON.
     pub fn json(&self) -> Value {
         assert_eq!(self.code, Some(0), "{}{}", self.stdout, self.stderr);
         serde_json::from_str(&self.stdout).unwrap_or_else(|_| panic!("{}", self.stdout))
@@ -113,8 +113,10 @@ impl CommandOutput {
     }
 }
 
-/// A running program. Dropping this value kills the program. Its stdin closes when the test process
-/// ends for any reason. This ends `trimtab serve --until-stdin-closes`.
+/// A child process that is killed on drop.
+///
+/// Even if the test process crashes, the child's stdin closes, which stops
+/// `trimtab serve --until-stdin-closes`.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -126,11 +128,11 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a program. Its stderr is appended to `NAME.log` in `directory`, and `on_line` gets
-    /// each line of its stdout.
+    /// Spawns a process, appending stderr to `NAME.log` in `directory` and passing each line of
+    /// stdout to `on_line`.
     ///
     /// # Panics
-    /// When the program cannot be started.
+    /// Panics if the process can't be spawned.
     pub fn start(
         name: &str,
         mut command: Command,
@@ -141,10 +143,10 @@ impl Process {
         Process::start_with_stderr(name, command, on_line)
     }
 
-    /// As [`Process::start`]. The stderr is the one that `command` sets.
+    /// Like [`Process::start`], but leaves stderr as configured on `command`.
     ///
     /// # Panics
-    /// When the program cannot be started.
+    /// Panics if the process can't be spawned.
     pub fn start_with_stderr(
         name: &str,
         mut command: Command,
@@ -165,17 +167,18 @@ impl Process {
         }
     }
 
-    /// Starts a program whose stdout is read with [`Process::line`]. Its stderr becomes output of
-    /// the test, so it is shown only if the test fails.
+    /// Spawns a process whose stdout can be read with [`Process::line`].
+    ///
+    /// Its stderr is captured with the test's output, so it's only shown on failure.
     ///
     /// # Panics
-    /// When the program cannot be started.
+    /// Panics if the process can't be spawned.
     #[allow(clippy::print_stderr, reason = "the test harness captures this macro")]
     pub fn start_with_lines(name: &str, mut command: Command) -> Process {
         command.stderr(Stdio::piped());
         let mut process = Process::start_with_lines_and_stderr(name, command);
 
-        // It is not joined, because a child of the program can keep the pipe open.
+        // Detach the reader thread, because a grandchild process could keep the pipe open.
         let stderr = BufReader::new(process.child.stderr.take().expect("piped"));
         std::thread::spawn(move || {
             for line in stderr.split(b'\n').map_while(Result::ok) {
@@ -185,24 +188,24 @@ impl Process {
         process
     }
 
-    /// As [`Process::start_with_lines`]. The stderr is the one that `command` sets.
+    /// Like [`Process::start_with_lines`], but leaves stderr as configured on `command`.
     ///
     /// # Panics
-    /// When the program cannot be started.
+    /// Panics if the process can't be spawned.
     pub fn start_with_lines_and_stderr(name: &str, command: Command) -> Process {
         let (sender, lines) = channel();
         let mut process = Process::start_with_stderr(name, command, move |line| {
-            // This fails if the test has ended.
+            // The receiver is gone once the test has finished.
             let _ = sender.send(line);
         });
         process.lines = Some(Mutex::new(lines));
         process
     }
 
-    /// Waits for the next line of the program's stdout.
+    /// Waits for the next line of stdout.
     ///
     /// # Panics
-    /// When no line comes in time, or [`Process::start_with_lines`] did not start the program.
+    /// Panics if no line arrives in time, or stdout is being passed to a callback instead.
     pub fn line(&self) -> String {
         let lines = self
             .lines
@@ -210,82 +213,84 @@ impl Process {
             .expect("start_with_lines started the program");
         let lines = lines.lock();
         let line = lines.recv_timeout(WAIT_TIMEOUT);
-        line.unwrap_or_else(|error| panic!("no line of {}: {error}", self.name))
+        line.unwrap_or_else(|error| panic!("failed to read a line from {}: {error}", self.name))
     }
 
-    /// The process id.
+    /// Returns the process ID.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Sends a signal. To stop a program, send SIGTERM. Programs that a shell starts in the
-    /// background ignore SIGINT, and so do their child processes.
+    /// Sends a signal to the process.
+    ///
+    /// Use SIGTERM rather than SIGINT to stop it, because a shell's background jobs and their
+    /// children ignore SIGINT.
     ///
     /// # Panics
-    /// When the program has already ended and was waited for.
+    /// Panics if the process has already been reaped.
     pub fn signal(&self, signal: Signal) {
         let id = i32::try_from(self.id()).ok().and_then(Pid::from_raw);
         let id = id.expect("a process id");
         let sent = kill_process(id, signal);
         sent.unwrap_or_else(|error| panic!("sending {signal:?} to {}: {error}", self.name));
         if signal == Signal::STOP {
-            // On a busy machine, the program can answer requests for a short time after `kill` has
-            // returned.
+            // Signals are asynchronous, so on a busy machine the process can keep serving requests
+            // briefly after `kill` returns.
             let stopped = waitid(WaitId::Pid(id), WaitIdOptions::STOPPED);
             stopped.unwrap_or_else(|error| panic!("waiting until {} stops: {error}", self.name));
         }
     }
 
-    /// Kills the program (SIGKILL), and waits until it has ended.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
-        // The program may have ended already.
+        // The process may have already exited.
         let _ended = self.child.kill();
         let _status = self.child.wait();
     }
 
-    /// The next line of the program's stdout, if it is already available.
+    /// Returns the next line of stdout if one is available, without blocking.
     pub fn next_line(&self) -> Option<String> {
         self.lines.as_ref()?.lock().try_recv().ok()
     }
 
-    /// Stops the program gracefully (SIGTERM), and returns its exit code.
+    /// Sends SIGTERM, waits for the process to exit and returns its exit code.
     ///
     /// # Panics
-    /// When the program does not end in time.
+    /// Panics if the process doesn't exit in time.
     pub fn terminate(mut self) -> Option<i32> {
         self.signal(Signal::TERM);
         self.wait().code()
     }
 
-    /// Writes a line to the program's stdin.
+    /// Writes a line to stdin.
     ///
     /// # Panics
-    /// When the stdin is closed.
+    /// Panics if stdin is closed.
     pub fn send_line(&self, line: &str) {
         let mut stdin = self.stdin.as_ref().expect("an open stdin");
         let sent = stdin.write_all(format!("{line}\n").as_bytes());
         sent.unwrap_or_else(|error| panic!("writing to {}: {error}", self.name));
     }
 
-    /// Closes the program's stdin.
+    /// Closes the process's stdin.
     pub fn close_stdin(&mut self) {
         self.stdin = None;
     }
 
-    /// The exit status, if the program has ended.
+    /// Returns the exit status, or `None` if the process is still running.
     ///
     /// # Panics
-    /// When the operating system does not return the status.
+    /// Panics if the status can't be queried.
     pub fn status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("the status of a child")
     }
 
-    /// Waits until the program ends, and until all lines of its stdout are read.
+    /// Waits for the process to exit and for its stdout to be fully read.
     ///
     /// # Panics
-    /// When the program does not end in time.
+    /// Panics if the process doesn't exit in time.
     pub fn wait(&mut self) -> ExitStatus {
-        let what = format!("the end of {}", self.name);
+        let what = format!("{} to exit", self.name);
         let status = wait_until(&what, || self.status());
         if let Some(reader) = self.reader.take() {
             reader

@@ -1,4 +1,4 @@
-//! A TCP load balancer, which can be slow.
+//! A TCP load balancer with optional throttling.
 
 use std::convert::Infallible;
 use std::io;
@@ -16,21 +16,20 @@ use tonic::transport::server::TcpIncoming;
 use crate::address::unused_address;
 use crate::server::Server;
 
-/// Passes each new connection to the next target. Dropping it closes its port and all its
-/// connections.
+/// A round-robin TCP proxy. Dropping it closes the listener and all connections.
 #[derive(Debug)]
 pub struct Proxy {
     server: Server,
-    /// The first target gets the next connection.
+    /// Rotated after each connection, so the next target is always first.
     targets: Arc<Mutex<Vec<String>>>,
 }
 
-/// How slow each connection of a proxy is.
+/// Per-connection delay and bandwidth settings.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Throttle {
-    /// The time until the first bytes pass.
+    /// Delay before a new connection starts forwarding data.
     pub handshake: Duration,
-    /// The speed in each direction. `None`: no limit.
+    /// Bandwidth limit in each direction, or `None` for unlimited.
     pub bytes_per_second: Option<u32>,
 }
 
@@ -40,7 +39,7 @@ impl Proxy {
         Proxy::start_throttled(targets, Throttle::default())
     }
 
-    /// As [`Proxy::start`], with slow connections.
+    /// Like [`Proxy::start`], but throttles each connection.
     pub fn start_throttled(targets: &[&str], throttle: Throttle) -> Proxy {
         let shared = Arc::default();
         let serve = |incoming| accept(incoming, Arc::clone(&shared), throttle);
@@ -52,12 +51,12 @@ impl Proxy {
         proxy
     }
 
-    /// The address that the proxy listens on.
+    /// Returns the listen address.
     pub fn address(&self) -> String {
         self.server.address()
     }
 
-    /// Replaces the targets of new connections. The next connection goes to the first of them.
+    /// Replaces the targets for new connections, restarting the rotation from the first one.
     pub fn set_targets(&self, targets: &[&str]) {
         let mut current = self.targets.lock();
         *current = targets.iter().map(ToString::to_string).collect();

@@ -1,4 +1,4 @@
-//! Replicas as processes of `trimtab serve`. [`Harness`] creates them.
+//! A cluster of `trimtab serve` subprocesses, created by [`Harness`].
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,24 +13,23 @@ use crate::proxy::{Proxy, Throttle};
 
 mod commands;
 
-/// The number of lines from the end of each log that a failed test prints.
+/// Number of trailing lines printed from each replica's log when a test fails.
 const LOG_TAIL_LINES: usize = 30;
 
-/// The replicas of one registry. A test can kill a replica, and start it again with its data.
+/// A registry whose replica processes can be killed and restarted with their data intact.
 ///
-/// A method that takes an id panics if that replica does not exist. It also panics if it needs the
-/// process of the replica, and the replica does not run.
+/// Methods panic if given an unknown replica ID, or if they need a replica that isn't running.
 #[derive(Debug)]
 pub struct Registry {
-    // The processes are dropped before the harness deletes their directory.
+    // Declared first so that the processes are killed before the harness deletes their directory.
     processes: BTreeMap<u64, Process>,
     harness: Harness,
     binary: PathBuf,
-    /// The flags of each replica that name its own address and the other replicas.
+    /// Each replica's `--listen`, `--peers` and `--join` flags.
     membership: BTreeMap<u64, Vec<String>>,
     /// A TCP load balancer for the xDS ports.
     xds_balancer: Option<Proxy>,
-    /// The certificate that commands use. It begins as that of an operator. `None`: without TLS.
+    /// Certificate directory for CLI commands. Defaults to an operator's, or `None` without TLS.
     pub tls: Option<PathBuf>,
 }
 
@@ -54,7 +53,7 @@ impl Registry {
         }
     }
 
-    /// Adds a replica that joins the existing ones when it is started.
+    /// Configures a new replica to join the cluster, without starting it.
     pub fn add(&mut self, id: u64, address: SocketAddr) {
         let join = format!("--join={}", self.endpoints());
         let flags = vec![join, format!("--listen={address}")];
@@ -62,13 +61,13 @@ impl Registry {
         self.harness.addresses.insert(id, address);
     }
 
-    /// Kills a replica that is not a member, and deletes it from this list.
+    /// Kills a replica that isn't a cluster member and stops tracking it.
     pub fn forget(&mut self, id: u64) {
         self.kill(id);
         self.harness.addresses.remove(&id);
     }
 
-    /// Starts replicas with the data that they have, and waits until each of them serves.
+    /// Starts replicas from their existing data, if any, and waits until they're ready.
     pub fn start(&mut self, ids: &[u64]) {
         for id in ids {
             self.launch(*id);
@@ -76,7 +75,7 @@ impl Registry {
         self.wait_until_ready(ids);
     }
 
-    /// Waits until these replicas print that they serve. Each process prints this once.
+    /// Waits for each replica's "ready" line, which is printed only once per process.
     pub fn wait_until_ready(&self, ids: &[u64]) {
         for id in ids {
             let line = self.process(*id).line();
@@ -84,13 +83,12 @@ impl Registry {
         }
     }
 
-    /// Starts a replica, and does not wait. If the replica runs, it is killed first.
+    /// Starts a replica without waiting for it, killing any previous process first.
     pub fn launch(&mut self, id: u64) -> &Process {
         self.launch_with(id, command(&self.binary), &[])
     }
 
-    /// As [`Registry::launch`]. `trimtab` is the command that runs the program, and `flags` are
-    /// additional flags for this start.
+    /// Like [`Registry::launch`], but with a custom base command and extra flags for this run only.
     pub fn launch_with(&mut self, id: u64, mut trimtab: Command, flags: &[&str]) -> &Process {
         self.kill(id);
         let name = format!("replica-{id}");
@@ -102,12 +100,12 @@ impl Registry {
         self.processes.entry(id).or_insert(process)
     }
 
-    /// Kills a replica (SIGKILL), if it runs.
+    /// Kills a replica with SIGKILL if it's running.
     pub fn kill(&mut self, id: u64) {
         self.processes.remove(&id);
     }
 
-    /// Kills a replica (SIGKILL), and deletes its data directory.
+    /// Kills a replica with SIGKILL and deletes its data directory.
     pub fn lose_data(&mut self, id: u64) {
         self.kill(id);
         fs::remove_dir_all(self.data_dir(id)).expect("a data directory");
@@ -119,101 +117,101 @@ impl Registry {
         process.expect("the replica runs").terminate()
     }
 
-    /// Waits until a replica ends without a signal from the test.
+    /// Waits for a replica to exit on its own.
     pub fn wait(&mut self, id: u64) -> ExitStatus {
         let process = self.processes.remove(&id);
         process.expect("the replica runs").wait()
     }
 
-    /// Suspends the process of a replica (SIGSTOP).
+    /// Suspends a replica with SIGSTOP.
     pub fn freeze(&self, id: u64) {
         self.process(id).signal(Signal::STOP);
     }
 
-    /// Continues the process of a frozen replica (SIGCONT).
+    /// Resumes a frozen replica with SIGCONT.
     pub fn thaw(&self, id: u64) {
         self.process(id).signal(Signal::CONT);
     }
 
-    /// The process of a replica.
+    /// Returns a replica's process.
     pub fn process(&self, id: u64) -> &Process {
         self.processes.get(&id).expect("the replica runs")
     }
 
-    /// The processes of the running replicas.
+    /// Iterates over the running replicas' IDs and processes.
     pub fn processes(&mut self) -> impl Iterator<Item = (u64, &mut Process)> {
         let processes = self.processes.iter_mut();
         processes.map(|(id, process)| (*id, process))
     }
 
-    /// The ids of all replicas, running or not.
+    /// Returns the IDs of all replicas, including stopped ones.
     pub fn ids(&self) -> Vec<u64> {
         self.others(&[])
     }
 
-    /// The ids of all replicas except these.
+    /// Returns the IDs of all replicas except `excluded`.
     pub fn others(&self, excluded: &[u64]) -> Vec<u64> {
         let ids = self.harness.addresses.keys().copied();
         ids.filter(|id| !excluded.contains(id)).collect()
     }
 
-    /// The address of the main port of a replica.
+    /// Returns a replica's main listen address.
     pub fn address(&self, id: u64) -> String {
         self.endpoints_for(&[id])
     }
 
-    /// The addresses of all replicas, in the format of `--endpoints`.
+    /// Returns an `--endpoints` value listing all replicas.
     pub fn endpoints(&self) -> String {
         self.endpoints_for(&self.ids())
     }
 
-    /// The addresses of these replicas, in this order.
+    /// Returns an `--endpoints` value listing the given replicas in order.
     pub fn endpoints_for(&self, ids: &[u64]) -> String {
         self.harness.endpoints_for(ids)
     }
 
-    /// The address at which a replica serves a protocol of [`Harness::ports`].
+    /// Returns a replica's address for a protocol enabled with [`Harness::ports`].
     pub fn port(&self, id: u64, name: &'static str) -> &str {
         &self.harness.ports[&(id, name)]
     }
 
-    /// The addresses at which the running replicas serve a protocol of [`Harness::ports`].
+    /// Returns each running replica's address for a protocol enabled with [`Harness::ports`].
     pub fn ports(&self, name: &'static str) -> Vec<String> {
         let running = self.processes.keys();
         running.map(|id| self.port(*id, name).to_owned()).collect()
     }
 
-    /// Starts a TCP load balancer before the xDS ports of the running replicas.
+    /// Starts a TCP load balancer in front of the running replicas' xDS ports.
     pub fn balance_xds(&mut self, throttle: Throttle) {
         let ports = self.ports("xds");
         let targets = Vec::from_iter(ports.iter().map(String::as_str));
         self.xds_balancer = Some(Proxy::start_throttled(&targets, throttle));
     }
 
-    /// One xDS address, for clients that accept no list: that of the load balancer if there is one,
-    /// else that of replica 1.
+    /// Returns the xDS load balancer's address, falling back to replica 1's, for clients that only
+    /// accept a single address.
     pub fn xds(&self) -> String {
         let balancer = self.xds_balancer.as_ref();
         balancer.map_or_else(|| self.port(1, "xds").to_owned(), Proxy::address)
     }
 
-    /// The certificates of a registry with TLS.
+    /// Returns the registry's certificates. Requires TLS.
     pub fn certificates(&self) -> &Certificates {
         let certificates = self.harness.certificates.as_ref();
         certificates.expect("a registry with TLS")
     }
 
-    /// The data directory of a replica.
+    /// Returns a replica's data directory.
     pub fn data_dir(&self, id: u64) -> PathBuf {
         self.harness.data_dir(id)
     }
 
-    /// A path for a file of the test, beside the data directories.
+    /// Returns a path for a scratch file alongside the data directories.
     pub fn temp_path(&self, name: &str) -> String {
         self.harness.directory.join(name).display().to_string()
     }
 
-    /// What all processes of a replica have logged so far.
+    /// Returns a replica's log, including output from before any restarts.
     pub fn log(&self, id: u64) -> String {
         fs::read_to_string(self.temp_path(&format!("replica-{id}.log"))).unwrap_or_default()
     }
@@ -229,7 +227,7 @@ impl Drop for Registry {
             let log = self.log(id);
             let lines = Vec::from_iter(log.lines());
             let end = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
-            eprintln!("--- the end of the log of replica {id}\n{end}");
+            eprintln!("--- replica {id} log (last lines)\n{end}");
         }
     }
 }

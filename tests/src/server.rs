@@ -1,4 +1,4 @@
-//! Servers in the test process that can be killed like a program.
+//! In-process servers that can be killed abruptly to simulate a crash.
 
 use std::fmt::Debug;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use tonic::transport::server::TcpIncoming;
 
 use crate::eventually::{WAIT_TIMEOUT, wait_until};
 
-/// A server with its own thread. Dropping this value kills the server.
+/// A server running on a dedicated runtime. It is killed on drop.
 #[derive(Debug)]
 pub struct Server {
     runtime: Option<Runtime>,
@@ -18,11 +18,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a server at an address, and passes its connections to `serve`. The address may belong
-    /// to a server that was just killed.
+    /// Binds `address`, waiting for any previous server to release it, and passes incoming
+    /// connections to `serve`.
     ///
     /// # Panics
-    /// When the address does not become free.
+    /// Panics if the address can't be bound in time.
     pub fn start<F, E>(address: &str, serve: impl FnOnce(TcpIncoming) -> F) -> Server
     where
         F: Future<Output = Result<(), E>> + Send + 'static,
@@ -33,10 +33,10 @@ impl Server {
         })
     }
 
-    /// As [`Server::start`], for a server that takes a listener.
+    /// Like [`Server::start`], but passes the listener itself to `serve`.
     ///
     /// # Panics
-    /// When the address does not become free.
+    /// Panics if the address can't be bound in time.
     pub fn with_listener<F, E>(address: &str, serve: impl FnOnce(TcpListener) -> F) -> Server
     where
         F: Future<Output = Result<(), E>> + Send + 'static,
@@ -61,19 +61,18 @@ impl Server {
         }
     }
 
-    /// The address that the server listens on.
+    /// Returns the listen address.
     pub fn address(&self) -> String {
         self.address.to_string()
     }
 
-    /// Kills the server without waiting for its calls. All connections are closed when this
-    /// function returns.
+    /// Kills the server, aborting in-flight requests and closing all connections before returning.
     ///
     /// # Panics
-    /// When the thread of the server panicked.
+    /// Panics if the runtime fails to shut down.
     pub fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // A thread of an async runtime cannot wait until another runtime ends.
+            // Tokio doesn't allow blocking on a runtime's shutdown from an async context.
             let ended = thread::spawn(move || runtime.shutdown_timeout(WAIT_TIMEOUT));
             ended.join().expect("the runtime ends");
         }

@@ -1,8 +1,7 @@
-//! A caller without sockets and without a clock: the watch protocol and the load balancing of the
-//! client.
+//! A sans-I/O caller that runs the real client's watch protocol and load balancing.
 //!
-//! The test delivers its messages, opens its connections and makes its calls. All times count from
-//! the start of the test.
+//! The test drives it by delivering messages, opening connections and issuing requests. Unless
+//! noted otherwise, times are offsets from the start of the test.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +29,7 @@ pub use connection::ConnectionCommand;
 use connection::{QueuedCommands, SimulatedConnection, take_commands};
 pub use requests::{Attempts, Outcome, Picked};
 
-/// A process that calls services.
+/// A simulated caller process.
 #[derive(Debug)]
 pub struct Caller {
     info: Arc<CallerInfo>,
@@ -39,19 +38,19 @@ pub struct Caller {
     replicas: usize,
     position: usize,
     protocol: Option<WatchProtocol>,
-    /// The time at which the current stream was opened.
+    /// When the current stream was opened.
     opened: Duration,
     services: BTreeMap<String, Service>,
-    /// The start time of the test.
+    /// When the test started.
     origin: Instant,
     latest: Instant,
 }
 
-/// A service that the caller uses.
+/// Load balancing state for one service.
 #[derive(Debug)]
 struct Service {
     user: SubscriberId,
-    /// The source of the view that calls use.
+    /// Where the currently applied view came from.
     source: Source,
     endpoint_set: EndpointSet<SimulatedConnection>,
     picker: Arc<Picker<Arc<Endpoint<SimulatedConnection>>>>,
@@ -61,11 +60,11 @@ struct Service {
 }
 
 impl Caller {
-    /// Creates a caller of `services`. `replicas` is the number of replicas that it can connect to.
-    /// `zone` may be empty.
+    /// Creates a caller that watches `services` on a registry with `replicas` replicas. `zone` may
+    /// be empty.
     ///
     /// # Errors
-    /// The id or a name is invalid.
+    /// Returns an error if the ID or a name is invalid.
     pub fn new(id: &str, zone: &str, services: &[&str], replicas: usize) -> Result<Self, Error> {
         let info = CallerInfo {
             id: id.into(),
@@ -114,7 +113,7 @@ impl Caller {
         self.position = position % self.replicas;
     }
 
-    /// Opens a watch stream. Returns the position of its replica.
+    /// Opens a watch stream and returns the index of the replica to connect it to.
     pub fn open(&mut self, now: Duration) -> usize {
         self.opened = now;
         let accepted = self.reconnect.accepted(self.origin + now);
@@ -123,21 +122,22 @@ impl Caller {
         self.position
     }
 
-    /// Whether the watch stream is open.
+    /// Returns whether the watch stream is open.
     pub fn is_open(&self) -> bool {
         self.protocol.is_some()
     }
 
-    /// The next message to send on the stream.
+    /// Returns the next message to send on the stream.
     pub fn next_request(&mut self) -> Option<wire::WatchRequest> {
         self.protocol.as_mut()?.next_request(&self.subscriptions)
     }
 
-    /// Handles a message from the replica. `open_for` is the time since the stream was opened.
-    /// Returns the interval of load reports if the message sets it.
+    /// Handles a message from the replica, returning the load report interval if it sets one.
+    ///
+    /// `open_for` is the time since the stream was opened.
     ///
     /// # Errors
-    /// The stream must end. The value is the delay before the caller connects to the next replica.
+    /// If the stream must be closed, returns the backoff before connecting to the next replica.
     pub fn on_response(
         &mut self,
         open_for: Duration,
@@ -154,15 +154,15 @@ impl Caller {
         }
     }
 
-    /// The time at which to call [`Caller::on_timeout`], counted from the opening of the stream.
+    /// Returns when to call [`Caller::on_timeout`], relative to when the stream was opened.
     pub fn next_timeout(&self) -> Option<Duration> {
         self.protocol.as_ref()?.next_timeout()
     }
 
-    /// Handles the timeouts of the stream that are due.
+    /// Handles any expired stream timers.
     ///
     /// # Errors
-    /// As [`Caller::on_response`].
+    /// See [`Caller::on_response`].
     pub fn on_timeout(&mut self, open_for: Duration, rng: &mut impl Rng) -> Result<(), Duration> {
         let Some(protocol) = &mut self.protocol else {
             return Ok(());
@@ -171,7 +171,7 @@ impl Caller {
         result.map_err(|reason| self.disconnect(open_for, &reason, rng))
     }
 
-    /// Handles a broken stream. Returns the delay before the caller connects to the next replica.
+    /// Handles a stream failure and returns the backoff before connecting to the next replica.
     pub fn on_broken(&mut self, open_for: Duration, rng: &mut impl Rng) -> Duration {
         let reason = DisconnectReason::Broken("simulated".to_owned());
         self.disconnect(open_for, &reason, rng)
@@ -205,7 +205,7 @@ impl Caller {
         }
     }
 
-    /// The newest received view of a service.
+    /// Returns the latest view received for a service.
     pub fn received_view(&self, service: &str) -> Option<&ReceivedView> {
         match self.subscriptions.get(service)?.state() {
             ViewState::Present { view, .. } => Some(view),
@@ -213,7 +213,7 @@ impl Caller {
         }
     }
 
-    /// The newest received revision of a service, and the digest of the view if there is one.
+    /// Returns the latest revision received for a service, and its view's digest if there is one.
     pub fn received(&self, service: &str) -> (u64, Option<u64>) {
         let watched = self.subscriptions.get(service);
         let revision = watched.map_or(0, |watched| watched.state().revision());
@@ -223,13 +223,13 @@ impl Caller {
         )
     }
 
-    /// The revision of the view that calls use.
+    /// Returns the revision currently used to route requests.
     pub fn used(&self, service: &str) -> u64 {
         let service = self.services.get(service);
         service.map_or(0, |service| service.picker.revision())
     }
 
-    /// Uses the newest received view for calls. Returns the commands for the connections.
+    /// Starts routing with the latest received view, and returns the resulting connection commands.
     pub fn apply_view(
         &mut self,
         service: &str,
@@ -253,9 +253,10 @@ impl Caller {
         take_commands(&service.commands)
     }
 
-    /// Updates load balancing after a timeout, a change of connections or failed calls. Returns the
-    /// commands for the connections, and the time of the next update. Calls use the new state
-    /// unless `updates_picker` is false.
+    /// Updates load balancing after a timer fires, a connection changes state or requests fail.
+    ///
+    /// Returns the resulting connection commands and when the next tick is due. If `updates_picker`
+    /// is false, requests keep using the old picker.
     pub fn tick(
         &mut self,
         service: &str,
@@ -281,7 +282,7 @@ impl Caller {
         (take_commands(&service.commands), Some(due))
     }
 
-    /// The id of each instance with a connection, and whether the instance is ejected.
+    /// Returns each endpoint's instance ID and whether it's ejected.
     pub fn ejections(&self, service: &str) -> Vec<(Arc<str>, bool)> {
         let services = self.services.get(service).into_iter();
         let endpoints = services.flat_map(|service| service.endpoint_set.endpoints());
@@ -289,14 +290,13 @@ impl Caller {
         ejections.collect()
     }
 
-    /// The weight of each group in the picker, in basis points.
+    /// Returns the picker's group weights, in basis points.
     pub fn weights(&self, service: &str) -> &[(Arc<str>, u32)] {
         let service = self.services.get(service);
         service.map_or(&[], |service| service.endpoint_set.weights())
     }
 
-    /// Acknowledges a revision. Use this function only after the last call with an older view has
-    /// started.
+    /// Acknowledges a revision. Only call this once no more requests can start on an older view.
     pub fn acknowledge(&mut self, service: &str, revision: u64) {
         if let Some(called) = self.services.get(service) {
             self.subscriptions
@@ -308,7 +308,7 @@ impl Caller {
         }
     }
 
-    /// Sets the state of a connection. The next [`Caller::tick`] applies it to calls.
+    /// Sets a connection's state, which takes effect on the next [`Caller::tick`].
     pub fn set_connection(&mut self, service: &str, address: &str, state: ConnectionState) {
         let Some(service) = self.services.get_mut(service) else {
             return;
@@ -321,7 +321,7 @@ impl Caller {
         }
     }
 
-    /// A planted bug for the simulation: deletes the received view of a service.
+    /// Discards a service's received view. The simulation uses this to plant a bug.
     pub fn forget_view(&mut self, service: &str) {
         if let Some(called) = self.services.get_mut(service) {
             self.subscriptions.unsubscribe(service, called.user);

@@ -1,4 +1,4 @@
-//! A source that a test controls request by request.
+//! A manually driven source, standing in for the Kubernetes sync controller.
 
 use std::collections::BTreeMap;
 
@@ -16,16 +16,16 @@ use trimtab_proto::v1::{
 
 use crate::cluster::address_of;
 
-/// One stream of `Sources.Sync`. Its methods fail with the status that ends the stream.
+/// A `Sources.Sync` stream. If the stream closes, methods return its final status as an error.
 #[derive(Debug)]
 pub struct SourceStream {
     requests: mpsc::UnboundedSender<SyncRequest>,
     responses: Streaming<SyncResponse>,
-    /// The last `known` of each service.
+    /// The latest `KnownService` message received for each service.
     pub known: BTreeMap<String, KnownService>,
 }
 
-/// A READY instance of the namespace `shop`.
+/// Returns a ready instance in the `shop` namespace.
 pub fn pod(group: &str, id: &str) -> SourceInstance {
     SourceInstance {
         instance: Some(Instance {
@@ -62,7 +62,7 @@ impl SourceStream {
         Ok(stream)
     }
 
-    /// Sends a heartbeat without a problem. Returns whether the stream is active.
+    /// Sends a healthy heartbeat and returns whether this is the source's active stream.
     pub async fn heartbeat(&mut self) -> Result<bool, Status> {
         let heartbeat = Request::Heartbeat(SyncHeartbeat {
             problem: String::new(),
@@ -76,7 +76,7 @@ impl SourceStream {
         }
     }
 
-    /// Sends all instances of a service, with what is known of it.
+    /// Sends a service's full instance set, echoing the latest `KnownService` message.
     pub async fn sync(
         &mut self,
         service: &str,
@@ -111,7 +111,7 @@ impl SourceStream {
 
     fn send(&self, request: Request) {
         let request = Some(request);
-        // If the stream has ended, the next response has the reason.
+        // If the stream has closed, the next read reports why.
         let _ = self.requests.send(SyncRequest { request });
     }
 }

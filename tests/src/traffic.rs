@@ -1,4 +1,4 @@
-//! Continuous calls to the demo service.
+//! Background traffic for the demo service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
 
 use crate::eventually::eventually;
 
-/// A client of the demo service, which [`crate::instance::Instance`] serves.
+/// A client for the demo service that [`crate::instance::Instance`] implements.
 pub type Catalog = CatalogClient<Balancer>;
 
-/// Makes one call.
+/// Sends a single request.
 ///
 /// # Errors
-/// The status of the failed call.
+/// Returns the gRPC status if the request fails.
 pub async fn get(catalog: &Catalog, item_id: u64) -> Result<GetItemResponse, Status> {
     let response = catalog.clone().get_item(GetItemRequest { item_id }).await?;
     Ok(response.into_inner())
 }
 
-/// Callers that each make one call after another, with 1 ms between two calls.
+/// A load generator whose tasks each send requests sequentially, 1 ms apart.
 #[derive(Debug)]
 pub struct Traffic {
     counts: Arc<Counts>,
@@ -43,7 +43,7 @@ struct Counts {
 }
 
 impl Traffic {
-    /// Starts `callers` callers.
+    /// Starts sending requests from `callers` concurrent tasks.
     pub fn start(catalog: &Catalog, callers: usize) -> Traffic {
         let counts = Arc::new(Counts::default());
         let callers = (0..callers)
@@ -52,51 +52,51 @@ impl Traffic {
         Traffic { counts, callers }
     }
 
-    /// The number of calls that have ended.
+    /// Returns the number of completed requests, including failures.
     pub fn ended(&self) -> u64 {
         self.counts.ended.load(Ordering::SeqCst)
     }
 
-    /// The number of calls that have failed.
+    /// Returns the number of failed requests.
     pub fn failed(&self) -> u64 {
         self.counts.failed.load(Ordering::SeqCst)
     }
 
-    /// The number of calls that the instances of a group have answered.
+    /// Returns the number of successful responses from `group`.
     pub fn served_by(&self, group: &str) -> u64 {
         let counts = self.counts.by_group.lock();
         counts.get(group).copied().unwrap_or_default()
     }
 
-    /// The duration of the longest call since this function was last called.
+    /// Returns and resets the maximum observed latency.
     pub fn slowest(&self) -> Duration {
         Duration::from_micros(self.counts.slowest_micros.swap(0, Ordering::SeqCst))
     }
 
-    /// Waits until `requests` more calls have ended.
+    /// Waits for the given number of additional requests to complete.
     ///
     /// # Panics
-    /// When the calls do not end in time.
+    /// Panics if they don't complete in time.
     pub async fn wait_for_progress(&self, requests: u64) {
         let enough = self.ended() + requests;
         let ended = async || self.ended();
-        eventually("more calls", ended, |ended| *ended >= enough).await;
+        eventually("more requests to complete", ended, |ended| *ended >= enough).await;
     }
 
-    /// Waits until the group has answered another call.
+    /// Waits for the next successful response from `group`.
     ///
     /// # Panics
-    /// When the group answers no call in time.
+    /// Panics if none arrives in time.
     pub async fn wait_for_group(&self, group: &str) {
         let before = self.served_by(group);
-        let what = format!("a call that {group} answers");
+        let what = format!("a response from {group}");
         eventually(&what, async || self.served_by(group), |now| *now > before).await;
     }
 
-    /// Stops the callers. Returns the number of calls, and the errors of the failed calls.
+    /// Stops the traffic and returns the request count and any errors.
     ///
     /// # Panics
-    /// When a caller panicked.
+    /// Panics if one of the tasks panicked.
     pub async fn end(self) -> (u64, Vec<String>) {
         self.counts.stop.store(true, Ordering::SeqCst);
         let mut failures = Vec::new();
@@ -106,15 +106,15 @@ impl Traffic {
         (self.counts.ended.load(Ordering::SeqCst), failures)
     }
 
-    /// Stops the callers.
+    /// Stops the traffic.
     ///
     /// # Panics
-    /// When a call failed.
+    /// Panics if any request failed.
     pub async fn stop_and_assert_no_failures(self) {
         let (requests, failures) = self.end().await;
         assert!(
             failures.is_empty(),
-            "some of {requests} calls failed: {failures:#?}"
+            "some of {requests} requests failed: {failures:#?}"
         );
     }
 }

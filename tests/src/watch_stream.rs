@@ -1,4 +1,4 @@
-//! A watch stream of a caller. The test sends its messages.
+//! A manually driven watch stream, for protocol-level tests.
 
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
@@ -15,7 +15,7 @@ use trimtab_proto::v1::{
 use crate::cluster::Cluster;
 use crate::eventually::WAIT_TIMEOUT;
 
-/// An open watch stream. It sends no ack by itself.
+/// An open watch stream. Acks must be sent explicitly.
 #[derive(Debug)]
 pub struct Watch {
     requests: mpsc::Sender<WatchRequest>,
@@ -23,18 +23,18 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Opens a stream to a replica, as the caller with this id.
+    /// Opens a stream to a replica with the given caller ID.
     ///
     /// # Panics
-    /// When the replica does not answer with a welcome message.
+    /// Panics if the replica doesn't respond with `Welcome`.
     pub async fn open(cluster: &Cluster, replica: u64, caller: &str) -> Watch {
         Watch::open_with_welcome(cluster, replica, caller).await.0
     }
 
-    /// Opens a stream, and also returns the welcome message of the replica.
+    /// Like [`Watch::open`], but also returns the `Welcome` message.
     ///
     /// # Panics
-    /// When the replica does not answer with a welcome message.
+    /// Panics if the replica doesn't respond with `Welcome`.
     pub async fn open_with_welcome(
         cluster: &Cluster,
         replica: u64,
@@ -43,10 +43,10 @@ impl Watch {
         Watch::open_with(cluster.discovery(replica), caller).await
     }
 
-    /// As [`Watch::open_with_welcome`], with the given gRPC client.
+    /// Like [`Watch::open_with_welcome`], but uses the given gRPC client.
     ///
     /// # Panics
-    /// When the replica does not answer with a welcome message.
+    /// Panics if the replica doesn't respond with `Welcome`.
     pub async fn open_with(mut client: DiscoveryClient<Channel>, caller: &str) -> (Watch, Welcome) {
         let (requests, receiver) = mpsc::channel(16);
         let hello = Hello {
@@ -73,7 +73,7 @@ impl Watch {
     /// Sends a message.
     ///
     /// # Panics
-    /// When the stream has ended.
+    /// Panics if the stream is closed.
     pub async fn send(&self, kind: RequestKind) {
         let request = WatchRequest { kind: Some(kind) };
         self.requests
@@ -85,7 +85,7 @@ impl Watch {
     /// Subscribes to a service. `known` is the view that the caller already has.
     ///
     /// # Panics
-    /// As [`Watch::send`].
+    /// Panics if the stream is closed.
     pub async fn subscribe(&self, service: &str, known: Option<&ViewUpdate>) {
         self.send(RequestKind::Subscribe(Subscribe {
             service: service.to_owned(),
@@ -99,7 +99,7 @@ impl Watch {
     /// Acknowledges a revision.
     ///
     /// # Panics
-    /// As [`Watch::send`].
+    /// Panics if the stream is closed.
     pub async fn ack(&self, service: &str, revision: u64) {
         self.send(RequestKind::Ack(Ack {
             service: service.to_owned(),
@@ -108,17 +108,17 @@ impl Watch {
         .await;
     }
 
-    /// Closes the request side of the stream, and waits until the replica ends the stream.
+    /// Half-closes the stream and waits for the replica to close its side.
     pub async fn end(self) {
         drop(self.requests);
         let mut responses = self.responses;
         while let Some(Ok(_)) = responses.next().await {}
     }
 
-    /// The next message, or the error that ends the stream.
+    /// Returns the next message, or the error that terminated the stream.
     ///
     /// # Panics
-    /// When no message comes in time.
+    /// Panics if nothing arrives in time.
     pub async fn next_result(&mut self) -> Result<WatchResponse, Status> {
         let response = tokio::time::timeout(WAIT_TIMEOUT, self.responses.next()).await;
         response
@@ -126,20 +126,20 @@ impl Watch {
             .expect("an open stream")
     }
 
-    /// The next message.
+    /// Returns the next message.
     ///
     /// # Panics
-    /// When no message comes in time.
+    /// Panics if the stream fails or nothing arrives in time.
     pub async fn next_response(&mut self) -> WatchResponse {
         self.next_result().await.expect("no error")
     }
 
-    /// The next message with content. Skips lists of revoked identities. Also skips messages that
-    /// only report whether the replica has a leader: on a busy machine, a replica may briefly have
-    /// none.
+    /// Returns the next payload, skipping revocation lists and staleness updates.
+    ///
+    /// Staleness updates can arrive at any time, since a busy replica may briefly lose its leader.
     ///
     /// # Panics
-    /// When no message comes in time.
+    /// Panics if the stream fails or nothing arrives in time.
     pub async fn next(&mut self) -> ResponseKind {
         loop {
             match self.next_response().await.kind {
@@ -149,11 +149,10 @@ impl Watch {
         }
     }
 
-    /// Waits until the replica reports whether it has no leader (`possibly_stale`). It must send no
-    /// other content.
+    /// Waits for an update in which `possibly_stale` has the given value.
     ///
     /// # Panics
-    /// When the replica sends other content.
+    /// Panics if a message with a payload arrives first.
     pub async fn wait_for_possibly_stale(&mut self, is_cut_off: bool) {
         loop {
             let reported = self.next_response().await;
@@ -164,10 +163,10 @@ impl Watch {
         }
     }
 
-    /// Subscribes to a service, and waits until its view has this many instances.
+    /// Subscribes to a service and waits for a view with the given number of instances.
     ///
     /// # Panics
-    /// When no such view comes in time.
+    /// Panics if no such view arrives in time.
     pub async fn follow(&mut self, service: &str, instances: usize) -> ViewUpdate {
         self.subscribe(service, None).await;
         loop {
@@ -180,10 +179,10 @@ impl Watch {
         }
     }
 
-    /// The next message, which must be a view.
+    /// Returns the next view, both encoded and decoded.
     ///
     /// # Panics
-    /// When the message is not a view.
+    /// Panics if the next message isn't a view.
     pub async fn next_view(&mut self) -> (ViewUpdate, View) {
         match self.next().await {
             ResponseKind::View(update) => {

@@ -102,13 +102,10 @@ fn bad_release_at_the_end_of_a_chain_pages_once_and_has_the_only_advice() {
         "{symptom}"
     );
     assert!(!symptom.contains(rollback), "{symptom}");
-    for text in [
-        "This affects a-front, cart",
-        "stock changed to v4 100%",
-        "(sale)",
-    ] {
+    for text in ["Also affects a-front, cart", "stock changed to v4 100%"] {
         assert!(cause.contains(text), "{cause}");
     }
+    assert!(!cause.contains("(sale)"), "{cause}");
 
     let first = events.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert_eq!(

@@ -1,18 +1,19 @@
-//! The state of a fake registry, for assertions.
+//! Snapshots of the fake registry's clients, for use in assertions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trimtab_proto::v1::Instance;
 
-/// The callers and instances that are connected now, and the reported load since the start.
+/// A snapshot of the connected callers, the registered instances and the load reported so far.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Clients {
-    /// The connected callers.
+    /// Callers with an open watch stream.
     pub callers: Vec<Caller>,
-    /// The registered instances, sorted by service and id.
+    /// Registered instances, sorted by service and ID.
     pub registrations: Vec<RegisteredInstance>,
-    /// The number of attempts to register that the registry has refused.
+    /// Number of registration attempts that failed because of
+    /// [`FakeRegistry::reject_registrations`](crate::FakeRegistry::reject_registrations).
     pub rejected_registrations: u64,
     pub(crate) loads: BTreeMap<(String, String), ReportedLoad>,
     pub(crate) instance_errors: BTreeMap<(String, String), u64>,
@@ -21,50 +22,49 @@ pub struct Clients {
 /// A connected caller.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Caller {
-    /// The id of the process.
+    /// The caller's unique ID.
     pub id: String,
-    /// The name of the process.
+    /// The caller's display name.
     pub name: String,
-    /// The release that its calls count for: `SERVICE/GROUP`, `SERVICE`, or empty.
+    /// The release that the caller itself belongs to: `SERVICE/GROUP`, `SERVICE` or empty.
     pub part_of: String,
-    /// The zone. May be empty.
+    /// The caller's zone, or empty if it has none.
     pub zone: String,
-    /// The watched services. Each has the newest revision that the caller has acknowledged; 0
-    /// before the first ack.
+    /// The latest acknowledged revision of each watched service, or 0 before the first ack.
     pub services: BTreeMap<String, u64>,
 }
 
 /// A registered instance.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RegisteredInstance {
-    /// The name of the service.
+    /// The service that the instance belongs to.
     pub service: String,
-    /// The instance as it registered, with its newest status.
+    /// The instance's attributes and current status.
     pub instance: Instance,
-    /// The TTL of its lease.
+    /// The lease TTL.
     pub ttl: Duration,
-    /// The number of keepalives.
+    /// Number of keepalives received for the current lease.
     pub keepalives: u64,
 }
 
-/// Reported calls to a group, of all callers together.
+/// A group's request statistics, summed over all callers' load reports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReportedLoad {
-    /// The number of calls that ended.
+    /// Number of completed requests.
     pub requests: u64,
-    /// The number of failed calls.
+    /// Number of failed requests.
     pub errors: u64,
-    /// The number of responses that blame the request, such as 404.
+    /// Number of client error responses, such as 404.
     pub client_errors: u64,
-    /// The number of calls that the weights gave to the group while it could not be reached.
+    /// Number of requests that would have gone to the group if it had been reachable.
     pub unreachable: u64,
-    /// The sum of the latencies.
+    /// Sum of all request latencies.
     pub latency_total: Duration,
 }
 
 impl Clients {
-    /// The revision that all callers of a service have acknowledged; `None` if there is no
-    /// caller.
+    /// Returns the latest revision that every caller of `service` has acknowledged, or `None` if it
+    /// has no callers.
     pub fn acknowledged(&self, service: &str) -> Option<u64> {
         self.callers
             .iter()
@@ -72,19 +72,19 @@ impl Clients {
             .min()
     }
 
-    /// The reported load of a group.
+    /// Returns the total load that callers have reported for a group.
     pub fn load(&self, service: &str, group: &str) -> ReportedLoad {
         let key = (service.to_owned(), group.to_owned());
         self.loads.get(&key).copied().unwrap_or_default()
     }
 
-    /// The reported number of failed calls to an instance.
+    /// Returns the number of failed requests that callers have reported for an instance.
     pub fn instance_errors(&self, service: &str, id: &str) -> u64 {
         let key = (service.to_owned(), id.to_owned());
         self.instance_errors.get(&key).copied().unwrap_or_default()
     }
 
-    /// Returns the registered instance with this id.
+    /// Looks up a registered instance by service and ID.
     pub fn registration(&self, service: &str, id: &str) -> Option<&RegisteredInstance> {
         self.registrations
             .iter()

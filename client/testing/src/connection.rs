@@ -1,4 +1,4 @@
-//! A connection to the fake registry that a test can cut.
+//! Fault injection for the fake registry's connections.
 
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
@@ -11,18 +11,18 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::WatchStream;
 use tonic::transport::server::Connected;
 
-/// The state of all connections.
+/// How the registry's connections currently behave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// They work.
+    /// Data flows normally.
     Open,
-    /// They stay open, but transfer nothing.
+    /// Connections stay open, but reads and writes stall.
     Unresponsive,
-    /// They are reset.
+    /// Reads and writes fail with `ConnectionReset`.
     Reset,
 }
 
-/// One connection.
+/// An accepted TCP stream that follows the current [`Mode`].
 #[derive(Debug)]
 pub(crate) struct Connection {
     stream: TcpStream,
@@ -39,7 +39,7 @@ impl Connection {
         }
     }
 
-    /// Returns ready when data may be transferred.
+    /// Polls until the mode allows I/O, or fails if the connection has been reset.
     fn poll_mode(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while let Poll::Ready(mode) = Pin::new(&mut self.modes).poll_next(cx) {
             // `None` means that the registry was dropped.

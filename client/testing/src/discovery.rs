@@ -1,4 +1,4 @@
-//! `trimtab.v1.Discovery` of a fake registry.
+//! Fake implementation of `trimtab.v1.Discovery`.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -16,7 +16,7 @@ use wire::watch_response::Kind as ResponseKind;
 use crate::fake_service::FakeService;
 use crate::state::Shared;
 
-/// The maximum number of unsent messages of one stream.
+/// Maximum number of queued responses per stream.
 const SEND_BUFFER_SIZE: usize = 64;
 
 pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -25,13 +25,13 @@ pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>>
 #[derive(Debug)]
 pub(crate) struct FakeDiscovery(pub(crate) Arc<Shared>);
 
-/// One watch stream.
+/// The server side of a watch stream.
 struct Session {
     shared: Arc<Shared>,
     sender: mpsc::Sender<Result<wire::WatchResponse, Status>>,
-    /// The number of the stream. `None` until the client has sent its hello.
+    /// The stream's ID, assigned when the client sends `Hello`.
     stream: Option<u64>,
-    /// The last revision that was sent, by service.
+    /// The last revision sent for each subscribed service.
     sent: BTreeMap<String, u64>,
 }
 
@@ -116,7 +116,7 @@ impl Session {
         }
     }
 
-    /// Handles a request. Returns whether the stream continues.
+    /// Handles a request, returning `false` if the stream should close.
     async fn on_request(&mut self, request: RequestKind) -> bool {
         let Some(stream) = self.stream else {
             let RequestKind::Hello(hello) = request else {
@@ -163,7 +163,7 @@ impl Session {
         true
     }
 
-    /// Sends the views that have changed. Returns whether the stream continues.
+    /// Sends any changed views, returning `false` if the stream has closed.
     async fn send_changes(&mut self) -> bool {
         let services: Vec<String> = self.sent.keys().cloned().collect();
         for service in services {
@@ -185,7 +185,7 @@ impl Session {
     }
 }
 
-/// The revision of a view; 0 for a service that is not registered.
+/// Returns the view's revision, or 0 if the service isn't registered.
 fn revision(response: &ResponseKind) -> u64 {
     match response {
         ResponseKind::View(view) => view.revision,

@@ -25,25 +25,27 @@ use crate::routing::FakeRouting;
 use crate::state::Shared;
 use trimtab_client::Error;
 
-/// The time limit of all waits. It is long, because a test machine may be busy.
+/// Timeout for every wait, generous enough for a heavily loaded test machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause between attempts to bind the port again.
+/// Backoff after a failed `bind` or `accept`.
 const BIND_BACKOFF: Duration = Duration::from_millis(5);
 
-/// The maximum number of accepted connections that wait for the server.
+/// Maximum number of accepted connections queued for the gRPC server.
 const BACKLOG: usize = 16;
 
-/// The id of the first cluster.
+/// The initial cluster ID.
 const CLUSTER: u64 = 1;
 
-/// A registry with one replica, for one test. Dropping it closes all connections.
+/// An in-process, single-replica registry that a test controls.
+///
+/// Dropping it closes all connections. See the [crate documentation](crate) for examples.
 #[derive(Debug)]
 pub struct FakeRegistry {
     address: SocketAddr,
     shared: Arc<Shared>,
     running: Option<ServerHandle>,
-    /// Keeps other tests from getting the port while the registry is stopped.
+    /// Prevents other tests from taking the port while the registry is stopped.
     _reservation: Option<TcpSocket>,
 }
 
@@ -55,10 +57,10 @@ struct ServerHandle {
 }
 
 impl FakeRegistry {
-    /// Starts on a free port of 127.0.0.1, without services.
+    /// Starts an empty registry on an ephemeral port on 127.0.0.1.
     ///
     /// # Errors
-    /// The system has no free port.
+    /// Returns an error if no port can be bound.
     pub async fn start() -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
         shared.state().cluster = CLUSTER;
@@ -68,7 +70,7 @@ impl FakeRegistry {
         socket.bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
         let address = socket.local_addr()?;
 
-        // Only Linux lets a listener share its address with a socket that does not listen.
+        // Only Linux lets a listener share its address with a bound, non-listening socket.
         let reservation = cfg!(target_os = "linux").then_some(socket);
         let listener = TcpListener::bind(address).await?;
         Ok(Self {
@@ -79,26 +81,28 @@ impl FakeRegistry {
         })
     }
 
-    /// The address, for [`Client::new`](trimtab_client::Client::new). It stays the same after a
-    /// restart.
+    /// Returns the address to pass to [`Client::new`](trimtab_client::Client::new).
+    ///
+    /// The address is stable across restarts.
     pub fn endpoint(&self) -> String {
         self.address.to_string()
     }
 
-    /// Creates or replaces a service, and returns the revision. A group that had weight before
-    /// counts as a group that had traffic.
+    /// Creates or replaces a service, and returns the new revision.
+    ///
+    /// As in a real registry, a group that loses its weight becomes a standby group.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the weights do not sum to 10,000.
+    /// Returns [`Error::Invalid`] unless the weights sum to 10,000 or 0.
     pub fn publish(&self, service: FakeService) -> Result<u64, Error> {
         self.shared.update(|state| state.publish(service))
     }
 
-    /// Changes a service, and returns the revision.
+    /// Modifies an existing service, and returns the new revision.
     ///
     /// # Errors
-    /// [`Error::NotFound`]: there is no such service. [`Error::Invalid`]: its weights no longer sum
-    /// to 10,000.
+    /// Returns [`Error::NotFound`] if the service doesn't exist, or [`Error::Invalid`] if the new
+    /// weights sum to neither 10,000 nor 0.
     pub fn change(
         &self,
         service: &str,
@@ -114,22 +118,22 @@ impl FakeRegistry {
         })
     }
 
-    /// Removes a service, and returns the revision. Callers receive the state that it is not
-    /// registered.
+    /// Removes a service, and returns the resulting revision.
+    ///
+    /// Callers are notified that the service is no longer registered.
     pub fn remove(&self, service: &str) -> u64 {
         self.shared.update(|state| state.remove(service))
     }
 
-    /// The connected callers, registered instances and reported load.
+    /// Returns a snapshot of the connected callers, registered instances and reported load.
     pub fn clients(&self) -> Clients {
         self.shared.state().clients()
     }
 
-    /// Waits until `condition` is true.
+    /// Waits until `condition` holds, and returns the snapshot that satisfied it.
     ///
     /// # Errors
-    /// [`Error::DeadlineExceeded`]: the condition was not true within a minute. The message contains
-    /// `description`.
+    /// Returns [`Error::DeadlineExceeded`] after one minute, with `description` in its message.
     pub async fn until(
         &self,
         description: &str,
@@ -152,36 +156,41 @@ impl FakeRegistry {
         timeout(WAIT_TIMEOUT, fulfilled)
             .await
             .map_err(|_| Error::DeadlineExceeded {
-                waiting_for: format!("{description}, with the clients {:?},", self.clients()),
+                waiting_for: format!("{description} (clients: {:?})", self.clients()),
                 after: WAIT_TIMEOUT,
             })
     }
 
-    /// Asks an instance to shut down, with the answer to its next keepalive.
+    /// Asks an instance to shut down, as a teardown would.
+    ///
+    /// The instance is notified in its next keepalive response.
     pub fn retire(&self, service: &str, id: &str) {
         self.shared.update(|state| state.retire(service, id));
     }
 
-    /// Expires the lease of an instance. Callers and the instance are informed.
+    /// Expires an instance's lease.
+    ///
+    /// Callers are notified immediately, and the instance finds out on its next keepalive.
     pub fn expire(&self, service: &str, id: &str) {
         self.shared.update(|state| state.expire(service, id));
     }
 
-    /// Refuses new registrations with this reason. `None` accepts them again.
+    /// Rejects new registrations with `reason`, or resumes accepting them if it is `None`.
     pub fn reject_registrations(&self, reason: Option<&str>) {
         self.shared
             .update(|state| state.rejection = reason.map(str::to_owned));
     }
 
-    /// Sets the keepalive interval of instances that register from now on. Default: a third of
-    /// their TTL.
+    /// Sets the keepalive interval for future registrations. Defaults to a third of the TTL.
     pub fn set_keepalive_interval(&self, interval: Duration) {
         self.shared
             .update(|state| state.keepalive_interval = Some(interval));
     }
 
-    /// Removes all data, like a new registry on empty disks: it has another cluster id, and its
-    /// revisions start again. Restart it to let callers notice.
+    /// Simulates rebuilding the registry from scratch.
+    ///
+    /// This discards all state, changes the cluster ID and resets the revision. Follow it with
+    /// [`restart`](Self::restart) so that callers reconnect and see the new cluster.
     pub fn recreate_cluster(&self) {
         self.shared.update(|state| {
             let next = state.cluster + 1;
@@ -189,18 +198,19 @@ impl FakeRegistry {
         });
     }
 
-    /// Stops like a killed process: connections are reset and new connections are refused. The data
-    /// is kept for a restart.
+    /// Simulates a crash by resetting open connections and refusing new ones.
+    ///
+    /// State is preserved for [`restart`](Self::restart).
     pub async fn stop(&mut self) {
         if let Some(running) = self.running.take() {
             running.stop().await;
         }
     }
 
-    /// Restarts at the same address with the same data.
+    /// Restarts the registry with the same address and state.
     ///
     /// # Errors
-    /// The port is in use.
+    /// Returns an error if the port can't be bound within a minute.
     pub async fn restart(&mut self) -> io::Result<()> {
         self.stop().await;
 
@@ -216,8 +226,9 @@ impl FakeRegistry {
         Ok(())
     }
 
-    /// With `true`, the registry accepts connections but sends and reads nothing, like a hanging
-    /// machine.
+    /// Starts or stops simulating a hung registry.
+    ///
+    /// While unresponsive, the registry accepts connections but doesn't read from or write to them.
     pub fn set_unresponsive(&self, unresponsive: bool) {
         if let Some(running) = &self.running {
             let mode = if unresponsive {
@@ -239,8 +250,7 @@ impl ServerHandle {
         let accepting = tokio::spawn(async move {
             loop {
                 let Ok((stream, _)) = listener.accept().await else {
-                    // No connection could be accepted. This may work again when another connection
-                    // ends.
+                    // Errors such as running out of file descriptors are temporary.
                     sleep(BIND_BACKOFF).await;
                     continue;
                 };
@@ -274,7 +284,7 @@ impl ServerHandle {
         self.mode.send_replace(Mode::Reset);
         self.accepting.abort();
         self.serving.abort();
-        // From here on, new connections are refused.
+        // Wait for the listener to be dropped, so that new connections are refused on return.
         let _ = (&mut self.accepting).await;
         let _ = (&mut self.serving).await;
     }

@@ -1,4 +1,4 @@
-//! A service of the fake registry: weights, instances, policy.
+//! Builders for the services and instances that a test publishes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,10 +7,13 @@ use trimtab_proto::v1::{self as wire, InstanceStatus};
 use trimtab_client::Error;
 use trimtab_client::policy::Policy;
 
-/// The sum of all weights.
+/// 100% of traffic, in basis points.
 const TOTAL_BASIS_POINTS: u32 = 10_000;
 
-/// A service with its weights, instances and policy.
+/// A service definition to pass to [`FakeRegistry::publish`](crate::FakeRegistry::publish).
+///
+/// Build one with the chaining methods. The methods that take `&mut self` are for updating it in
+/// [`FakeRegistry::change`](crate::FakeRegistry::change).
 #[derive(Debug, Clone)]
 pub struct FakeService {
     name: String,
@@ -18,17 +21,19 @@ pub struct FakeService {
     instances: BTreeMap<String, FakeInstance>,
     policy: Policy,
     rules: Vec<wire::Rule>,
-    /// Groups that have or had weight.
+    /// Groups that have ever had weight.
     had_weight: BTreeSet<String>,
     retiring: BTreeSet<String>,
     canary: String,
-    /// The revision of the last change. `route_revision` is the revision of the last route change.
+    /// Revision of the latest change to either the route or the instances.
     revision: u64,
     route_revision: u64,
     bucket_order: Vec<String>,
 }
 
-/// An instance of a service.
+/// An instance of a [`FakeService`].
+///
+/// This only describes the instance. The test is responsible for running a server at its address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FakeInstance {
     pub(crate) id: String,
@@ -43,7 +48,7 @@ pub struct FakeInstance {
 // === impl FakeService ===
 
 impl FakeService {
-    /// Creates a service without groups.
+    /// Creates a service with no groups or instances.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -60,21 +65,23 @@ impl FakeService {
         }
     }
 
-    /// Sets the weight of a group, in basis points. The sum must be 10,000, or 0.
+    /// Sets a group's weight in basis points, where 10,000 is 100%.
+    ///
+    /// The service's weights must sum to 10,000 or 0 when it is published.
     #[must_use]
     pub fn weight(mut self, group: impl Into<String>, basis_points: u32) -> Self {
         self.weights.insert(group.into(), basis_points);
         self
     }
 
-    /// Adds an instance, or replaces the instance with the same id.
+    /// Adds an instance, replacing any with the same ID.
     #[must_use]
     pub fn instance(mut self, instance: FakeInstance) -> Self {
         self.insert_instance(instance);
         self
     }
 
-    /// Sets the balancing policy.
+    /// Sets the load balancing policy.
     #[must_use]
     pub fn policy(mut self, policy: Policy) -> Self {
         self.policy = policy;
@@ -88,15 +95,16 @@ impl FakeService {
         self
     }
 
-    /// Names the group that a rollout judges. While another group has weight too, callers read a
-    /// sample of their responses.
+    /// Marks a group as a rollout's canary.
+    ///
+    /// While it shares traffic with another group, callers sample responses for canary analysis.
     #[must_use]
     pub fn canary(mut self, group: impl Into<String>) -> Self {
         self.canary = group.into();
         self
     }
 
-    /// Sets all weights. Other groups get 0.
+    /// Replaces the weights, in basis points. Unlisted groups lose their weight.
     pub fn set_weights(&mut self, weights: &[(&str, u32)]) {
         self.weights = weights
             .iter()
@@ -104,22 +112,22 @@ impl FakeService {
             .collect();
     }
 
-    /// Sets the policy.
+    /// Replaces the load balancing policy.
     pub fn set_policy(&mut self, policy: Policy) {
         self.policy = policy;
     }
 
-    /// Sets all rules. They are not checked.
+    /// Replaces the routing rules without validating them.
     pub fn set_rules(&mut self, rules: Vec<wire::Rule>) {
         self.rules = rules;
     }
 
-    /// Adds an instance, or replaces the instance with the same id.
+    /// Adds an instance, replacing any with the same ID.
     pub fn insert_instance(&mut self, instance: FakeInstance) {
         self.instances.insert(instance.id.clone(), instance);
     }
 
-    /// Sets the status of an instance. Returns false if it does not exist.
+    /// Sets an instance's status. Returns `false` if the instance doesn't exist.
     pub fn set_status(&mut self, id: &str, status: InstanceStatus) -> bool {
         let Some(instance) = self.instances.get_mut(id) else {
             return false;
@@ -128,7 +136,7 @@ impl FakeService {
         true
     }
 
-    /// Removes an instance. Returns false if it does not exist.
+    /// Removes an instance. Returns `false` if it doesn't exist.
     pub fn remove_instance(&mut self, id: &str) -> bool {
         self.instances.remove(id).is_some()
     }
@@ -145,8 +153,8 @@ impl FakeService {
         self.instances.values()
     }
 
-    /// Works as in a real registry: the group of the first READY instance gets all calls, later
-    /// groups get none.
+    /// Routes all traffic to the instance's group if the instance is ready and no group has ever
+    /// had weight, as a real registry does.
     pub(crate) fn activate_first_group(&mut self, id: &str) {
         if self.had_weight.is_empty()
             && self.weights.is_empty()
@@ -158,10 +166,10 @@ impl FakeService {
         }
     }
 
-    /// Returns the service as it is when it replaces `before` at `revision`.
+    /// Prepares the service to replace `before` at `revision`, carrying over its route history.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the weights do not sum to 10,000.
+    /// Returns [`Error::Invalid`] unless the weights sum to 10,000 or 0.
     pub(crate) fn with_revision(
         mut self,
         revision: u64,
@@ -200,7 +208,7 @@ impl FakeService {
         Ok(self)
     }
 
-    /// Encodes the view for the protocol.
+    /// Encodes the service's view in wire format.
     pub(crate) fn update(&self) -> wire::ViewUpdate {
         let names: BTreeSet<&String> = self
             .weights
@@ -254,7 +262,7 @@ impl FakeService {
 // === impl FakeInstance ===
 
 impl FakeInstance {
-    /// Creates a READY instance with capacity 100. `address` is a `host:port`.
+    /// Creates a ready instance at `address` (`host:port`) with a capacity of 100.
     pub fn new(
         id: impl Into<String>,
         group: impl Into<String>,
@@ -278,14 +286,14 @@ impl FakeInstance {
         self
     }
 
-    /// Sets the capacity relative to other instances.
+    /// Sets the capacity, which determines the instance's share of its group's traffic.
     #[must_use]
     pub fn capacity(mut self, capacity: u32) -> Self {
         self.capacity = capacity;
         self
     }
 
-    /// Adds metadata.
+    /// Adds a metadata entry.
     #[must_use]
     pub fn metadata(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.metadata.insert(key.into(), value.into());

@@ -1,10 +1,12 @@
-//! A fake Trimtab registry for tests of callers and instances.
+//! A fake Trimtab registry for testing applications that use `trimtab-client`.
 //!
-//! It runs in the process of the test and speaks the real protocol, so the program under test needs
-//! no changes. The test publishes services, checks the state of callers and instances, and lets the
-//! registry fail.
+//! [`FakeRegistry`] runs in-process and speaks the real protocol, so the code under test needs no
+//! changes. Use it to publish services, inspect callers and instances, and simulate registry
+//! outages.
 //!
-//! To test a caller, start servers and publish them:
+//! # Testing a caller
+//!
+//! Start your own servers, then publish their addresses as a [`FakeService`]:
 //!
 //! ```
 //! use trimtab_client::Client;
@@ -30,14 +32,16 @@
 //! let clients = registry.until("the ack", has_acked).await?;
 //! assert_eq!(clients.callers.len(), 1);
 //!
-//! // Calls continue without the registry.
+//! // Routing keeps working while the registry is down.
 //! registry.stop().await;
 //! assert_eq!(picker.pick().await?.group(), "v42");
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! To test an instance, let it register:
+//! # Testing an instance
+//!
+//! Point the instance at the fake registry, then check how it registers and shuts down:
 //!
 //! ```
 //! use std::time::Duration;
@@ -61,11 +65,14 @@
 //! # }
 //! ```
 //!
-//! # Limits
+//! As in a real registry, the first group with a ready instance receives all of the service's
+//! traffic, and later groups start with none.
 //!
-//! Leases do not expire by themselves, and nothing becomes SUSPECT. Of the admin API it answers
-//! only requests for acks. Registration works as in a real registry: the first group of a service
-//! gets all calls, later groups none.
+//! # Limitations
+//!
+//! - Leases only expire when you call [`FakeRegistry::expire`], and missed keepalives never make an
+//!   instance suspect.
+//! - The admin API isn't implemented, apart from waiting for acks.
 
 mod clients;
 mod connection;

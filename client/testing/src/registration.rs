@@ -1,4 +1,4 @@
-//! `trimtab.v1.Registration` of a fake registry.
+//! Fake implementation of `trimtab.v1.Registration`.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use wire::registration_server::Registration;
 use crate::discovery::ResponseStream;
 use crate::state::Shared;
 
-/// The maximum number of unsent messages.
+/// Maximum number of queued responses per stream.
 const SEND_BUFFER_SIZE: usize = 16;
 
-/// Registers instances, and answers their keepalives.
+/// Handles registrations and keepalives.
 #[derive(Debug)]
 pub(crate) struct FakeRegistrations(pub(crate) Arc<Shared>);
 

@@ -1,4 +1,4 @@
-//! `trimtab.v1.Routing` of a fake registry: acks only.
+//! Fake implementation of `trimtab.v1.Routing`.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use wire::routing_server::Routing;
 use crate::discovery::ResponseStream;
 use crate::state::Shared;
 
-/// The maximum number of unsent messages.
+/// Maximum number of queued responses per stream.
 const SEND_BUFFER_SIZE: usize = 4;
 
-/// Answers requests for acks, and refuses all others.
+/// Serves `Acks`, which instances use to drain. All other RPCs return `UNIMPLEMENTED`.
 #[derive(Debug)]
 pub(crate) struct FakeRouting(pub(crate) Arc<Shared>);
 
@@ -39,7 +39,8 @@ macro_rules! impl_acks_only_routing {
                 _: Request<wire::$request>,
             ) -> Result<Response<wire::$response>, Status> {
                 Err(Status::unimplemented(
-                    "a fake registry has no admin API: call the methods of FakeRegistry",
+                    "the fake registry does not implement the admin API; use FakeRegistry's \
+                     methods instead",
                 ))
             })*
         }
@@ -59,7 +60,7 @@ impl_acks_only_routing! {
     forget: ForgetRequest => ForgetResponse,
 }
 
-/// Sends the progress of acks, until all callers have acknowledged.
+/// Streams progress updates until every caller has acknowledged the revision.
 async fn send_progress(
     shared: Arc<Shared>,
     request: wire::AcksRequest,

@@ -1,4 +1,4 @@
-//! The state of a fake registry.
+//! The fake registry's in-memory state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,47 +15,46 @@ use crate::fake_service::{FakeInstance, FakeService};
 
 use trimtab_client::Error;
 
-/// The TTL of instances that set none.
+/// Default lease TTL.
 const TTL: Duration = Duration::from_secs(15);
 
-/// The capacity of instances that set none.
 const DEFAULT_CAPACITY: u32 = 100;
 
-/// The interval of load reports. It is short, so that tests need not wait.
+/// Load report interval, kept short to speed up tests.
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The maximum number of laggards in a response.
+/// Maximum number of lagging callers listed in an `Acks` response.
 const LAGGARDS_MAX: usize = 100;
 
-/// Shared by the services of a fake registry and by the test.
+/// State shared between the gRPC services and the test's `FakeRegistry` handle.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     state: Mutex<State>,
-    /// Counts changes of services.
+    /// Incremented whenever the revision changes.
     pub(crate) published: watch::Sender<u64>,
-    /// Counts changes of any kind.
+    /// Incremented on every update, including acks, keepalives and load reports.
     pub(crate) changed: watch::Sender<u64>,
 }
 
-/// The whole state, behind one lock.
+/// All mutable state, guarded by a single lock.
 #[derive(Debug, Default)]
 pub(crate) struct State {
     pub(crate) cluster: u64,
     revision: u64,
     services: BTreeMap<String, FakeService>,
-    /// The callers, by the number of their watch stream.
+    /// Connected callers, keyed by watch stream ID.
     callers: BTreeMap<u64, Caller>,
-    /// The number of watch streams so far.
+    /// The most recently assigned watch stream ID.
     streams: u64,
-    /// The leases, by service and instance id.
+    /// Keyed by service and instance ID.
     leases: BTreeMap<(String, String), Lease>,
-    /// The reported load, by service and group.
+    /// Keyed by service and group.
     loads: BTreeMap<(String, String), ReportedLoad>,
-    /// The number of reported errors, by service and instance id.
+    /// Reported error counts, keyed by service and instance ID.
     instance_errors: BTreeMap<(String, String), u64>,
-    /// The service and id of each instance that is asked to shut down.
+    /// Instances that have been asked to shut down, as (service, instance ID) pairs.
     retiring: BTreeSet<(String, String)>,
-    /// If it is set, registrations are refused with this reason.
+    /// If set, registrations are rejected with this reason.
     pub(crate) rejection: Option<String>,
     rejected_registrations: u64,
     pub(crate) keepalive_interval: Option<Duration>,
@@ -75,7 +74,7 @@ impl Shared {
         self.state.lock()
     }
 
-    /// Changes the state, and notifies the tasks that wait for a change.
+    /// Applies `change` to the state and wakes any waiting tasks.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
         let before = state.revision;
@@ -117,7 +116,7 @@ impl State {
         self.revision
     }
 
-    /// Resets the state, as if the registry were newly founded.
+    /// Resets the state to that of a newly bootstrapped cluster.
     pub(crate) fn recreate_cluster(&mut self, cluster: u64) {
         *self = Self {
             cluster,
@@ -140,7 +139,7 @@ impl State {
         let before = self.services.get(service).cloned();
         let mut changed = before.unwrap_or_else(|| FakeService::new(service));
         change(&mut changed);
-        // Cannot fail: an instance changes only the weight of a first group.
+        // Can't fail: the only weight change an instance causes is giving the first group 100%.
         let _ = self.publish(changed);
         self.revision
     }
@@ -245,7 +244,7 @@ impl State {
     }
 }
 
-/// The status with which an instance is registered. Any status but STARTING counts as READY.
+/// Returns a new instance's status, treating anything other than `Starting` as `Ready`.
 fn initial_status(status: InstanceStatus) -> InstanceStatus {
     match status {
         InstanceStatus::Starting => InstanceStatus::Starting,
@@ -268,7 +267,7 @@ impl State {
         let requested = request.instance.unwrap_or_default();
         if request.service.is_empty() || requested.id.is_empty() || requested.group.is_empty() {
             return Err(Status::invalid_argument(
-                "service, instance.id and instance.group must be given",
+                "service, instance.id and instance.group are required",
             ));
         }
 
@@ -357,7 +356,7 @@ impl State {
             | InstanceStatus::Draining) => status,
             other => {
                 return Err(Status::invalid_argument(format!(
-                    "status {other:?} must be STARTING, READY or DRAINING"
+                    "invalid status {other:?}: expected STARTING, READY or DRAINING"
                 )));
             }
         };
@@ -390,16 +389,16 @@ impl State {
         self.retiring.insert((service.to_owned(), id.to_owned()));
     }
 
-    /// The service and id of the instance that has this lease.
+    /// Returns the service and ID of the instance that holds `lease`.
     fn holder(&self, lease: Option<&wire::LeaseRef>) -> Result<(String, String), Status> {
-        let lease = lease.ok_or_else(|| Status::invalid_argument("lease must be given"))?;
+        let lease = lease.ok_or_else(|| Status::invalid_argument("lease is required"))?;
         let key = (lease.service.clone(), lease.instance_id.clone());
         let number = self.leases.get(&key).map(|lease| lease.number);
         if number == Some(lease.lease) {
             return Ok(key);
         }
         Err(Status::not_found(format!(
-            "there is no lease {} of {} in {}",
+            "lease {} not found for instance {} of {}",
             lease.lease, lease.instance_id, lease.service
         )))
     }

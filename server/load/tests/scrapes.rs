@@ -1,6 +1,6 @@
-//! What the parser finds in a real scrape of each exporter, and in bad ones.
+//! Tests the metrics parser against real exporter output and malformed input.
 
-#![allow(clippy::unwrap_used, reason = "what a test sets up must succeed")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::fs;
 use std::path::Path;
@@ -26,9 +26,9 @@ fn requests(route: &str, code: u16, count: u32) -> String {
     format!("http_requests_total{{handler=\"{route}\",code=\"{code}\"}} {count}\n")
 }
 
-/// With `TRIMTAB_BLESS=1`, it writes the file.
+/// Set `TRIMTAB_BLESS=1` to update the golden file.
 #[test]
-fn values_of_each_exporter_are_those_in_the_golden_file() {
+fn exporter_scrapes_match_the_golden_file() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
     let mut files = Vec::from_iter(
         fs::read_dir(folder.join("scrapes"))
@@ -64,9 +64,9 @@ fn values_of_each_exporter_are_those_in_the_golden_file() {
     assert_eq!(found, fs::read_to_string(golden).unwrap());
 }
 
-/// These lines follow published examples. They are not from a real scrape.
+/// This input is based on published examples rather than a real scrape.
 #[test]
-fn calls_of_asp_net_core_count_once() {
+fn asp_net_core_requests_are_counted_once() {
     let prometheus_net = r#"
         http_requests_received_total{code="500",method="GET",endpoint="items/{id}"} 2
         http_request_duration_seconds_count{code="500",method="GET",endpoint="items/{id}"} 2
@@ -80,7 +80,7 @@ fn calls_of_asp_net_core_count_once() {
 }
 
 #[test]
-fn name_of_a_handler_is_a_probe_if_it_is_that_of_the_path() {
+fn handlers_named_after_probe_paths_are_excluded() {
     let names = [
         "UpHandler",
         "shop.views.HealthView",
@@ -116,7 +116,7 @@ fn bad_lines_are_skipped_and_other_pages_are_errors() {
         parse("unknown_total{id=\"1\"} 1\n".repeat(1_000_000)).unwrap_err(),
         ScrapeError::TooLarge
     );
-    // Calls without a status would all look like successes.
+    // Without a status label, every request would look successful.
     assert_eq!(
         parse("http_requests_total 5").unwrap_err(),
         ScrapeError::NoMetrics
@@ -133,7 +133,7 @@ fn bad_lines_are_skipped_and_other_pages_are_errors() {
 }
 
 #[test]
-fn long_or_malformed_line_leaves_the_others_and_invalid_utf8_still_counts() {
+fn parser_skips_long_or_malformed_lines_and_tolerates_invalid_utf8() {
     let text = [
         requests(&"/a".repeat(10_000), 404, 1).as_bytes(),
         b"http_requests_total{handler=\"/b,code=200} 2\n",
@@ -158,7 +158,7 @@ fn counter_does_not_fall_when_its_value_makes_the_line_longer() {
 }
 
 #[test]
-fn bad_value_neither_lowers_nor_raises_a_counter_and_hides_no_other() {
+fn invalid_value_is_skipped_without_distorting_counters() {
     let scrape = |count: u32, value: &str| {
         parse(format!(
             r#"http_request_duration_seconds_count{{path="/a",code="500"}} {count}
@@ -192,7 +192,7 @@ fn bad_value_neither_lowers_nor_raises_a_counter_and_hides_no_other() {
 }
 
 #[test]
-fn interval_is_dropped_if_a_counter_falls_or_the_process_is_another() {
+fn interval_is_dropped_after_a_counter_reset_or_restart() {
     let scrape = |count, start| {
         parse(format!(
             "{}process_start_time_seconds {start}",
@@ -218,7 +218,7 @@ fn interval_is_dropped_if_a_counter_falls_or_the_process_is_another() {
 }
 
 #[test]
-fn paths_of_a_scanner_neither_grow_a_scrape_nor_hide_a_route() {
+fn scanner_paths_are_bounded_and_do_not_evict_real_routes() {
     let [earlier, later] = [10_000, 10_030].map(|paths| {
         let scanned = String::from_iter(
             (0..paths)
@@ -235,7 +235,7 @@ fn paths_of_a_scanner_neither_grow_a_scrape_nor_hide_a_route() {
 }
 
 #[test]
-fn probes_explain_a_call_each_second_only_without_a_route_of_its_own() {
+fn only_root_or_unlabeled_requests_can_be_attributed_to_probes() {
     for (route, is_explained) in [("", true), ("/", true), ("/cart", false)] {
         let requests = parse(requests(route, 200, 60)).unwrap().requests;
         assert_eq!(
@@ -250,7 +250,7 @@ fn probes_explain_a_call_each_second_only_without_a_route_of_its_own() {
 }
 
 #[test]
-fn calls_of_both_protocols_count_also_with_unusual_statuses() {
+fn http_and_grpc_requests_with_unusual_statuses_are_counted() {
     let text = r#"
         http_requests_total{handler="/health/records",code="200"} 1
         http_requests_total{handler="/health/records",code="error"} 2

@@ -173,35 +173,35 @@ mod tests {
         let cases: [(Mutation, &str); 9] = [
             (
                 |policy| policy.balancing = 7,
-                "policy.balancing must be LEAST_LOADED, ROUND_ROBIN or CONSISTENT_HASH, but is \"7\"",
+                "policy.balancing must be LEAST_LOADED, ROUND_ROBIN or CONSISTENT_HASH (got \"7\")",
             ),
             (
                 |policy| policy.subset_size = 10_001,
-                "policy.subset_size must be 0 to 10000, but is \"10001\"",
+                "policy.subset_size must be between 0 and 10000 (got \"10001\")",
             ),
             (
                 |policy| policy.slow_start = seconds(3_601),
-                "policy.slow_start must be 0 ms to 1 h, but is \"3601 s\"",
+                "policy.slow_start must be between 0 ms and 1 h (got \"3601 s\")",
             ),
             (
                 |policy| policy.slow_start = seconds(i64::MAX),
-                "policy.slow_start must be 0 ms to 1 h",
+                "policy.slow_start must be between 0 ms and 1 h",
             ),
             (
                 |policy| policy.slow_start = seconds(-1),
-                "policy.slow_start must not be negative, but is \"-1 s\"",
+                "policy.slow_start must not be negative (got \"-1 s\")",
             ),
             (
                 |policy| policy.outliers.as_mut().unwrap().consecutive_failures = 1_001,
-                "policy.outliers.consecutive_failures must be 1 to 1000, but is \"1001\"",
+                "policy.outliers.consecutive_failures must be between 1 and 1000 (got \"1001\")",
             ),
             (
                 |policy| policy.outliers.as_mut().unwrap().max_ejected_percent = 101,
-                "policy.outliers.max_ejected_percent must be 1 to 100, but is \"101\"",
+                "policy.outliers.max_ejected_percent must be between 1 and 100 (got \"101\")",
             ),
             (
                 |policy| policy.outliers.as_mut().unwrap().base_ejection = seconds(7_200),
-                "policy.outliers.base_ejection must be 1 ms to 1 h, but is \"2 h\"",
+                "policy.outliers.base_ejection must be between 1 ms and 1 h (got \"2 h\")",
             ),
             (
                 |policy| policy.outliers.as_mut().unwrap().base_ejection = seconds(-5),

@@ -175,7 +175,7 @@ mod tests {
         let newer = Command::SetClusterVersion(SUPPORTED + 1);
         let bytes = encode_command(&newer);
         let error = decode_command(&bytes).expect_err("is newer").to_string();
-        assert!(error.contains("run the release that"), "{error}");
+        assert!(error.contains("run the same release"), "{error}");
     }
 
     #[test]

@@ -1,20 +1,20 @@
-//! Gives a registry to a test in JavaScript or Python.
+//! Runs a registry on behalf of JavaScript and Python tests.
 //!
-//! First it prints one line of JSON, such as
-//! `{"replicas": [{"id": 1, "address": "127.64.0.1:17070"}], "certificates": null}`. A replica also
-//! has a field for each of `--ports`. With `--tls`, `certificates` is a directory with the CA in
-//! `ca`, and the certificate of an operator in `operator-ann`.
+//! On startup, this prints one line of JSON, such as `{"replicas": [{"id": 1, "address":
+//! "127.64.0.1:17070"}], "certificates": null}`. Each replica has an additional field for every
+//! protocol in `--ports`. With `--tls`, `certificates` is a directory containing the CA in `ca` and
+//! an operator certificate in `operator-ann`.
 //!
-//! No replica runs yet at that time. The program reads commands from stdin, such as `start 1 2 3`,
-//! and prints the line `true` when a command is done. It ends with all replicas when stdin closes,
-//! and after a wrong command.
+//! Replicas are initially stopped. Control them by writing commands such as `start 1 2 3` to stdin;
+//! each prints `true` when it completes. Closing stdin or sending an invalid command terminates
+//! this process and all replicas.
 //!
-//! | command | effect |
+//! | Command | Effect |
 //! |---|---|
-//! | `start` | starts the replicas, and waits until they serve |
-//! | `launch` | starts them, and does not wait |
-//! | `kill`, `freeze`, `thaw` | sends SIGKILL, SIGSTOP or SIGCONT |
-//! | `destroy` | kills them, and deletes their data |
+//! | `start` | Starts the replicas and waits until they're ready |
+//! | `launch` | Starts them without waiting |
+//! | `kill`, `freeze`, `thaw` | Sends SIGKILL, SIGSTOP or SIGCONT |
+//! | `destroy` | Kills them and deletes their data |
 
 #![allow(clippy::print_stdout, reason = "stdout is the interface")]
 
@@ -26,23 +26,23 @@ use serde_json::{Value, json};
 use trimtab_tests::harness::Harness;
 use trimtab_tests::registry::Registry;
 
-/// Gives a registry to a test. tests/src/bin/test-registry.rs describes its input and output.
+/// Run a test registry. See tests/src/bin/test-registry.rs for the stdin/stdout protocol
 #[derive(Parser)]
 struct Args {
-    /// The program `trimtab`
+    /// Path to the `trimtab` binary
     program: PathBuf,
     /// An existing directory for data and logs
     directory: PathBuf,
-    /// The number of replicas
+    /// Number of replicas
     #[arg(long, default_value_t = 1)]
     replicas: u64,
     /// Use TLS
     #[arg(long)]
     tls: bool,
-    /// The other protocols to serve: xds, dns, eureka, http
+    /// Additional protocols to serve: xds, dns, eureka, http
     #[arg(long, value_delimiter = ',', value_parser = port)]
     ports: Vec<&'static str>,
-    /// More flags of `trimtab serve`
+    /// Extra flags for `trimtab serve`
     #[arg(last = true)]
     flags: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! Runs commands of `trimtab` against a registry.
+//! Runs CLI commands against a test registry.
 
 use std::process::Command;
 
@@ -8,7 +8,7 @@ use super::Registry;
 use crate::eventually::{WAIT_TIMEOUT, wait_at_most, wait_until};
 use crate::process::{CommandOutput, Process, user_command};
 
-/// The first words of the commands that wait by default.
+/// Subcommands that wait by default.
 const WAITING_COMMANDS: [&[&str]; 11] = [
     &["canary"],
     &["shift"],
@@ -24,8 +24,9 @@ const WAITING_COMMANDS: [&[&str]; 11] = [
 ];
 
 impl Registry {
-    /// Most tests need only the answer of the registry, and many have callers that never confirm a
-    /// change. So a command waits only if its test says `--wait` or `--check`.
+    /// Builds a command, adding `--no-wait` unless the test passes `--wait` or `--check`.
+    ///
+    /// Most tests only need the registry's response, and many have callers that never send acks.
     fn command_without_wait(&self, arguments: &[&str]) -> Command {
         let can_wait = WAITING_COMMANDS
             .iter()
@@ -41,7 +42,7 @@ impl Registry {
         command
     }
 
-    /// A command of `trimtab` with these replicas as `--endpoints`, and with [`Registry::tls`].
+    /// Builds a command that targets the given replicas and authenticates with [`Registry::tls`].
     fn command(&self, ids: &[u64], arguments: &[&str]) -> Command {
         let mut command = self.command_without_wait(arguments);
         command.arg("--endpoints").arg(self.endpoints_for(ids));
@@ -51,17 +52,17 @@ impl Registry {
         command
     }
 
-    /// Runs a command until it ends.
+    /// Runs a command to completion.
     pub fn run(&self, arguments: &[&str]) -> CommandOutput {
         self.run_at(&self.ids(), arguments)
     }
 
-    /// Runs a command with only these replicas as `--endpoints`, in this order.
+    /// Runs a command with `--endpoints` set to the given replicas, in order.
     pub fn run_at(&self, ids: &[u64], arguments: &[&str]) -> CommandOutput {
         CommandOutput::new(self.command(ids, arguments).output().expect("it starts"))
     }
 
-    /// Runs a command with the certificate of a role, such as `service/catalog`.
+    /// Runs a command authenticated as a role such as `service/catalog`.
     pub fn run_as(&self, role: &str, arguments: &[&str]) -> CommandOutput {
         let mut command = self.command_without_wait(arguments);
         command.arg("--endpoints").arg(self.endpoints());
@@ -82,7 +83,7 @@ impl Registry {
         self.run(&arguments).json()
     }
 
-    /// Repeats a command until `wanted` accepts its JSON, and returns that JSON.
+    /// Reruns a command until its JSON output satisfies `wanted`, and returns that output.
     pub fn until(&self, arguments: &[&str], wanted: impl Fn(&Value) -> bool) -> Value {
         let arguments = [arguments, &["--output", "json"]].concat();
         let mut last = String::new();
@@ -95,13 +96,12 @@ impl Registry {
         found.unwrap_or_else(|| panic!("{arguments:?}: {last}"))
     }
 
-    /// Starts a command, and does not wait until it ends.
+    /// Starts a command in the background.
     pub fn start_command(&self, arguments: &[&str]) -> Process {
         Process::start_with_lines(&arguments.join(" "), self.command(&self.ids(), arguments))
     }
 
-    /// Registers an instance with `trimtab register`. The returned process renews the lease until
-    /// it ends.
+    /// Registers an instance with `trimtab register`, which keeps the lease alive until it exits.
     pub fn register(&self, service: &str, group: &str, id: &str, address: &str) -> Process {
         let held = self.start_command(&["register", service, group, address, "--id", id]);
         let line = held.line();
@@ -109,7 +109,7 @@ impl Registry {
         held
     }
 
-    /// Waits until a replica knows the leader, and returns the id of the leader.
+    /// Waits until `trimtab cluster status` reports a leader, and returns its ID.
     pub fn leader(&self) -> u64 {
         wait_until("a leader", || {
             let status = self.run(&["cluster", "status", "--output", "json"]);

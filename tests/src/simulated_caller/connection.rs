@@ -6,12 +6,12 @@ use parking_lot::Mutex;
 use trimtab_client_core::balance::endpoint::Connection;
 use trimtab_client_core::balance::endpoint_stats::{ConnectionState, EndpointStats};
 
-/// A command for a connection, with its address. The test must carry it out.
+/// An action that the test must perform on the connection to the given address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConnectionCommand {
-    /// Connect, and try again if that fails.
+    /// Connect, retrying on failure.
     Open(Arc<str>),
-    /// Connect now, if the connection is disconnected.
+    /// Reconnect immediately if disconnected.
     Retry(Arc<str>),
     /// Close the connection.
     Close(Arc<str>),
@@ -20,7 +20,7 @@ pub enum ConnectionCommand {
 /// Commands that the test has not read yet.
 pub(super) type QueuedCommands = Arc<Mutex<Vec<ConnectionCommand>>>;
 
-/// A connection that stores its state and queues its commands.
+/// A connection that queues commands instead of performing I/O.
 #[derive(Debug)]
 pub(super) struct SimulatedConnection {
     address: Arc<str>,

@@ -1,4 +1,4 @@
-//! The calls of a simulated caller.
+//! Request routing and retries for the simulated caller.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use trimtab_client_core::sticky::{Affinity, Bucket, StickyKey};
 use super::Caller;
 use super::connection::SimulatedConnection;
 
-/// The earlier attempts of a call.
+/// State carried between a request's attempts.
 #[derive(Debug, Default)]
 pub struct Attempts {
     choice: Option<GroupChoice>,
@@ -21,7 +21,7 @@ pub struct Attempts {
     affinity: Affinity,
 }
 
-/// An endpoint that was picked for a call.
+/// The endpoint chosen for an attempt.
 #[derive(Debug)]
 pub struct Picked {
     endpoint: Arc<Endpoint<SimulatedConnection>>,
@@ -30,8 +30,7 @@ pub struct Picked {
 }
 
 impl Attempts {
-    /// Creates the attempts of a sticky call. The call has a key, or the bucket of an incoming
-    /// call.
+    /// Creates the state for a sticky request, from a key or an incoming request's bucket.
     pub fn sticky(key: Option<StickyKey>, bucket: Option<Bucket>) -> Self {
         Self {
             affinity: Affinity { bucket, key },
@@ -41,7 +40,7 @@ impl Attempts {
 }
 
 impl Caller {
-    /// Starts the next attempt of a call. Returns `None` if no endpoint is available.
+    /// Starts a request's next attempt, or returns `None` if no endpoint is available.
     pub fn pick(
         &self,
         service: &str,
@@ -66,8 +65,8 @@ impl Caller {
         })
     }
 
-    /// Ends an attempt. Returns whether to call [`Caller::tick`] now, because too many calls to the
-    /// endpoint failed.
+    /// Records an attempt's outcome. Returns `true` if the endpoint has failed often enough that
+    /// [`Caller::tick`] should run immediately.
     pub fn end_request(
         &self,
         picked: Picked,
@@ -90,17 +89,17 @@ impl Caller {
 }
 
 impl Picked {
-    /// The group of the instance.
+    /// Returns the instance's group.
     pub fn group(&self) -> &str {
         &self.endpoint.group
     }
 
-    /// The id of the instance, unique within the service.
+    /// Returns the instance's ID.
     pub fn instance(&self) -> &str {
         &self.endpoint.id
     }
 
-    /// The revision of the view that selected the endpoint.
+    /// Returns the revision of the view used to pick the endpoint.
     pub fn revision(&self) -> u64 {
         self.context.revision
     }

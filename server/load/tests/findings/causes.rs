@@ -1,14 +1,17 @@
-//! Tests of the search for the cause of an incident.
+//! Tests for tracing a cascading failure to its likely cause.
 
 use trimtab_load::causes::{AlarmSummary, AlarmsByService, FailedRequests};
 use trimtab_registry::timestamp::Timestamp;
 
-/// A caller, the service that it calls, and the number of its failed calls.
+/// A dependency, as `(caller, callee, failed requests)`.
 type Edge = (&'static str, &'static str, u64);
 
 const CHAIN: [Edge; 2] = [("web", "cart", 70), ("cart", "db", 70)];
 
-/// The cause of 60 errors of `service`. Each of the `alarmed` services has 60 errors too.
+/// Returns the likely cause of 60 errors in `service`.
+///
+/// `alarmed` lists `(service, has_own_cause)` for each service with an alarm. These also have 60
+/// errors each.
 fn cause_of(service: &str, alarmed: &[(&str, bool)], edges: &[Edge]) -> Option<String> {
     let mut failed = FailedRequests::default();
     for (caller, callee, errors) in edges {
@@ -44,7 +47,7 @@ fn worse_release_that_overloads_its_dependency_is_the_cause() {
 }
 
 #[test]
-fn dependency_needs_an_alarm_and_enough_failed_calls() {
+fn dependency_needs_an_alarm_and_enough_errors() {
     assert_eq!(cause_of("web", &[], &CHAIN), None);
     assert_eq!(
         cause_of("web", &[("db", false)], &[("web", "db", 29)]),
@@ -61,7 +64,7 @@ fn search_ends_where_it_enters_a_cycle() {
 }
 
 #[test]
-fn two_faults_at_once_each_have_their_own_symptoms() {
+fn simultaneous_faults_are_attributed_separately() {
     let edges = [
         ("web", "cart", 70),
         ("web", "mail", 10),

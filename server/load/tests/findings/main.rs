@@ -1,8 +1,8 @@
-//! Tests of the findings about calls, in simulated time.
+//! Tests for error rate and latency findings, using simulated traffic and time.
 
 #![allow(
     clippy::unwrap_used,
-    reason = "what a test sets up must succeed; clippy knows test functions only"
+    reason = "test helpers may panic, but clippy only exempts test functions"
 )]
 
 mod causes;
@@ -27,7 +27,7 @@ const SLOW: Release = Release {
     ..HEALTHY
 };
 
-/// A service that has been healthy for a quarter of an hour, and now gives v2 this share.
+/// Runs a healthy service for 15 minutes, then shifts `percent` of its traffic to v2.
 fn with_share(requests_per_second: f64, percent: u32, v2: Release, seed: u64) -> Service {
     let mut service = Service::new(requests_per_second, seed);
     service.run(15 * MINUTE);
@@ -37,7 +37,7 @@ fn with_share(requests_per_second: f64, percent: u32, v2: Release, seed: u64) ->
 }
 
 #[test]
-fn small_canary_that_fails_half_of_its_calls_is_found_and_refused() {
+fn small_canary_with_50_percent_errors_fires_alarm_and_blocks_switch() {
     for seed in 0..SEEDS {
         let mut service = with_share(15.0, 5, failing(0.5), seed);
         service.assert_fires(Kind::ReleaseHighErrorRate, 3 * MINUTE);
@@ -57,7 +57,7 @@ fn small_canary_that_fails_half_of_its_calls_is_found_and_refused() {
 }
 
 #[test]
-fn release_that_is_slow_after_the_switch_is_found_for_an_hour() {
+fn latency_alarm_lasts_for_an_hour_after_the_switch() {
     for seed in 0..SEEDS {
         let mut service = with_share(5.0, 100, SLOW, seed);
         service.assert_fires(Kind::ReleaseHighLatency, 3 * MINUTE);
@@ -88,7 +88,7 @@ fn plan_that_accepts_a_slower_release_does_not_hide_a_later_slowdown() {
 }
 
 #[test]
-fn quiet_service_that_fails_all_calls_is_found() {
+fn low_traffic_outage_is_detected() {
     for seed in 0..SEEDS {
         let mut service = with_share(0.5, 0, HEALTHY, seed);
         service.v1 = failing(1.0);
@@ -97,7 +97,7 @@ fn quiet_service_that_fails_all_calls_is_found() {
 }
 
 #[test]
-fn busy_service_has_its_alarm_within_seconds_and_loses_it_after_a_repair() {
+fn busy_service_alarm_fires_within_seconds_and_resolves_after_a_fix() {
     let mut service = with_share(500.0, 10, failing(0.2), 0);
     service.assert_fires(Kind::ReleaseHighErrorRate, 5);
 
@@ -110,7 +110,7 @@ fn busy_service_has_its_alarm_within_seconds_and_loses_it_after_a_repair() {
 }
 
 #[test]
-fn successes_that_collapse_after_the_switch_are_found() {
+fn success_rate_collapse_after_the_switch_is_detected() {
     let not_found = Release {
         client_errors: 1.0,
         ..HEALTHY
@@ -122,7 +122,7 @@ fn successes_that_collapse_after_the_switch_are_found() {
 }
 
 #[test]
-fn failure_rate_near_the_threshold_pages_once() {
+fn error_rate_near_the_threshold_fires_once() {
     for (seed, requests_per_second) in (0..).zip([5.0, 20.0, 100.0, 1_000.0]) {
         let mut service = with_share(requests_per_second, 0, HEALTHY, seed);
         service.v1 = failing(0.055);
@@ -137,7 +137,7 @@ fn failure_rate_near_the_threshold_pages_once() {
 }
 
 #[test]
-fn alarms_about_a_release_end_with_its_rollback() {
+fn release_alarms_resolve_on_rollback() {
     for v2 in [failing(0.5), SLOW] {
         let mut service = with_share(15.0, 5, v2, 0);
         service.run(5 * MINUTE);
@@ -173,9 +173,10 @@ fn one_faulty_instance_does_not_count_against_its_release() {
     }
 }
 
-/// The usual client errors hide the instance in some windows, and its few calls in others.
+/// The dead instance doesn't stand out in every window: background client errors mask it in some,
+/// and it has too few requests in others.
 #[test]
-fn instance_that_one_window_has_proven_faulty_counts_in_no_other() {
+fn outlier_found_in_one_window_is_excluded_from_all() {
     let usual = Release {
         client_errors: 0.05,
         ..HEALTHY
@@ -211,7 +212,7 @@ fn instance_that_was_faulty_does_not_hide_a_release_that_fails_later() {
     }
 }
 
-/// A release in an outage, in which callers have ejected all instances but one.
+/// Returns a failing release whose callers have ejected all but one instance.
 fn failing_on_last_instance(error_rate: f64) -> Release {
     Release {
         instances_in_use: 1,
@@ -220,14 +221,14 @@ fn failing_on_last_instance(error_rate: f64) -> Release {
 }
 
 #[test]
-fn instance_that_remains_in_an_outage_is_not_named() {
+fn last_instance_in_an_outage_is_not_blamed() {
     for requests_per_second in [0.5, 5.0, 100.0] {
         for (seed, error_rate) in (0..SEEDS).zip([0.3, 1.0].into_iter().cycle()) {
             let mut service = with_share(requests_per_second, 0, HEALTHY, seed);
             service.v1 = failing_on_last_instance(error_rate);
             service.assert_fires(Kind::ServiceHighErrorRate, 5 * MINUTE);
 
-            // The ejected instances return just after the outage, and have only successes.
+            // The ejected instances return after the outage, so they never record an error.
             service.v1 = HEALTHY;
             service.run(12 * MINUTE);
             let fired_alarms = service.fired_count(Kind::InstanceHighErrorRate);
@@ -251,7 +252,7 @@ fn ejections_in_one_release_do_not_blame_the_other_for_a_shared_outage() {
 }
 
 #[test]
-fn few_calls_to_ejected_instances_do_not_make_the_remaining_one_an_outlier() {
+fn residual_traffic_to_ejected_instances_does_not_create_an_outlier() {
     for seed in 0..SEEDS {
         let mut service = with_share(100.0, 0, HEALTHY, seed);
         service.v1 = Release {
@@ -264,7 +265,7 @@ fn few_calls_to_ejected_instances_do_not_make_the_remaining_one_an_outlier() {
 }
 
 #[test]
-fn dead_instance_is_named_although_it_attracts_most_calls() {
+fn dead_instance_is_detected_even_with_most_of_the_traffic() {
     let mut service = with_share(500.0, 0, HEALTHY, 0);
     service.v1 = Release {
         has_dead_instance: true,
@@ -276,7 +277,7 @@ fn dead_instance_is_named_although_it_attracts_most_calls() {
 }
 
 #[test]
-fn dead_first_instance_of_a_canary_is_named_as_soon_as_others_join() {
+fn dead_canary_instance_is_detected_once_others_join() {
     let mut service = with_share(20.0, 25, failing_on_last_instance(1.0), 0);
     service.run(MINUTE);
 
@@ -288,7 +289,7 @@ fn dead_first_instance_of_a_canary_is_named_as_soon_as_others_join() {
 }
 
 #[test]
-fn faulty_instance_is_named_once_others_get_calls_beside_it() {
+fn faulty_instance_is_detected_once_its_peers_get_traffic() {
     let mut service = with_share(20.0, 0, HEALTHY, 0);
     service.v1 = failing_on_last_instance(1.0);
     service.run(2 * MINUTE);
@@ -317,7 +318,7 @@ fn outage_before_a_canary_does_not_count_against_the_old_release() {
     );
 }
 
-/// The alarms of a healthy service that ships a release every three hours.
+/// Returns the alarms fired for a healthy service that deploys every three hours.
 fn false_alarms(
     requests_per_second: f64,
     error_rate: f64,
@@ -347,7 +348,7 @@ fn healthy_services_have_no_alarm_during_a_deploy() {
 }
 
 #[test]
-#[ignore = "it simulates 14 weeks"]
+#[ignore = "simulates 14 weeks"]
 fn healthy_services_have_under_one_false_alarm_in_a_week() {
     for requests_per_second in RATES {
         let in_two_weeks = false_alarms(requests_per_second, 0.01, 14 * 24, 1);

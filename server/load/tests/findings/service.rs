@@ -1,4 +1,4 @@
-//! A service with two releases and random calls, and the alarms that its findings raise.
+//! Simulates random traffic to a service with two releases, and tracks the resulting alarms.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,29 +21,30 @@ use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
 
-/// All times of this module are in seconds.
+/// One minute of simulated time, which is measured in seconds.
 pub(crate) const MINUTE: u64 = 60;
 const PERIOD: u64 = 5;
 
 const INSTANCES: u64 = 4;
 
-/// The most latencies that are drawn for an instance in one period. Each stands for several calls.
+/// Maximum latency samples per instance and period. Their counts are scaled up to match the
+/// traffic.
 const DRAWS_MAX: u64 = 20;
 
-/// How a release answers.
+/// A release's simulated behavior.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Release {
-    /// The part of its calls that fail.
+    /// Fraction of requests that fail.
     pub(crate) error_rate: f64,
-    /// The part of its other calls that get a client error.
+    /// Fraction of the remaining requests that return a client error.
     pub(crate) client_errors: f64,
-    /// The median. Single calls take from a fifth of it to five times as long.
+    /// Median latency. Individual requests take between 0.2 and 5 times as long.
     pub(crate) latency_ms: f64,
-    /// Whether its first instance fails all calls.
+    /// Whether the first instance fails every request.
     pub(crate) has_dead_instance: bool,
-    /// The number of instances that callers use. They have ejected the others.
+    /// Number of instances that callers haven't ejected.
     pub(crate) instances_in_use: u64,
-    /// The part of its calls whose callers eject no instance.
+    /// Fraction of traffic from callers that never eject instances.
     pub(crate) without_ejection: f64,
 }
 
@@ -57,7 +58,7 @@ pub(crate) const HEALTHY: Release = Release {
 };
 
 impl Release {
-    /// The part of the calls that an instance gets.
+    /// Returns the fraction of the release's traffic that instance `number` receives.
     fn traffic_fraction(self, number: u64) -> f64 {
         let base_fraction = self.without_ejection / INSTANCES as f64;
         if number < self.instances_in_use {
@@ -71,7 +72,7 @@ impl Release {
 pub(crate) struct Service {
     pub(crate) v1: Release,
     pub(crate) v2: Release,
-    /// Each alarm that has begun.
+    /// Every alarm fired so far, including those that have resolved.
     pub(crate) fired_alarms: Vec<(Kind, String)>,
     requests_per_second: f64,
     random: SmallRng,
@@ -79,14 +80,14 @@ pub(crate) struct Service {
     registry: Registry,
     now: u64,
     changed_at: u64,
-    /// The two periods of the short window.
+    /// The last two periods, which make up the short window.
     recent: VecDeque<ServiceLoad>,
     recent_history: RecentHistory,
     firing: Vec<FiringAlarm>,
 }
 
 impl Service {
-    /// v1 has all calls.
+    /// Creates a service that sends all traffic to v1.
     pub(crate) fn new(requests_per_second: f64, seed: u64) -> Self {
         let mut service = Self {
             v1: HEALTHY,
@@ -108,7 +109,7 @@ impl Service {
         service
     }
 
-    /// Gives v2 this share, and v1 the rest.
+    /// Sends `percent` of traffic to v2 and the rest to v1.
     pub(crate) fn shift(&mut self, percent: u32) {
         let shares = [("v1", 100 - percent), ("v2", percent)];
         let weights = shares
@@ -186,7 +187,7 @@ impl Service {
             .count()
     }
 
-    /// The findings about v2 that the guard of a switch to it sees.
+    /// Returns the release findings that the guard would see when switching to v2.
     pub(crate) fn guard_findings_for_v2(&self) -> Vec<Kind> {
         let findings = self
             .find(|evidence| evidence.findings_for_change(vec![group("v2")], vec![group("v1")]));
@@ -278,7 +279,7 @@ impl Service {
             .truncate((LOAD_WINDOW.as_secs() / PERIOD) as usize);
     }
 
-    /// The calls to one instance.
+    /// Generates one instance's load for a period, averaging `expected` requests.
     fn requests(&mut self, expected: f64, release: Release) -> Load {
         let errors = self.poisson(expected * release.error_rate);
         let non_errors = expected * (1.0 - release.error_rate);
@@ -303,7 +304,8 @@ impl Service {
         }
     }
 
-    /// Counts random arrivals. A large number is not random, because its spread does not matter.
+    /// Samples a Poisson distribution. Means above 50 are returned as is, since the variance no
+    /// longer matters to these tests.
     fn poisson(&mut self, expected: f64) -> u64 {
         if expected > 50.0 {
             return expected as u64;

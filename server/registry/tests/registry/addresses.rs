@@ -1,4 +1,4 @@
-//! An address belongs to the process that registered it last.
+//! Tests for address reuse: an address belongs to the last process that registered it.
 
 use std::num::NonZeroU32;
 
@@ -12,7 +12,7 @@ use trimtab_registry::revision::Revision;
 
 use crate::world::*;
 
-/// An instance of group v1. All these instances have the same address.
+/// Returns a v1 instance at the address that these tests compete for.
 fn shared_address_spec(id: &str, process_id: u32) -> InstanceSpec {
     InstanceSpec {
         address: Address::parse("10.0.0.1:80").unwrap(),
@@ -68,7 +68,7 @@ fn reused_address_is_taken_from_instance_that_becomes_suspect() {
 }
 
 #[test]
-fn instance_that_serves_tls_loses_its_address_only_to_its_own_identity() {
+fn tls_instance_only_loses_its_address_to_the_same_identity() {
     let mut world = World::default();
     let mut register = |service_name: &str, id: &str, process_id| {
         let identity = format!("spiffe://trimtab/service/{service_name}");
@@ -93,7 +93,7 @@ fn instance_that_serves_tls_loses_its_address_only_to_its_own_identity() {
 }
 
 #[test]
-fn instance_loses_its_address_to_another_service_only_if_the_client_may_take_it() {
+fn taking_an_address_from_another_service_requires_permission() {
     for (service_name, may_take_address, is_taken) in [
         ("cart", false, false),
         ("cart", true, true),
@@ -108,7 +108,8 @@ fn instance_loses_its_address_to_another_service_only_if_the_client_may_take_it(
         world.apply(&register_spec(service_name, spec)).unwrap();
         let request = Event::AddressReused { key: old.clone() };
         assert_eq!(world.events.contains(&request), is_taken);
-        // Otherwise each service could cause alarms of all others.
+        // An unauthorized claim isn't reported as a conflict for the owner, or any service could
+        // trigger alarms for any other.
         let conflicts = world.registry.address_conflicts(&service("catalog"));
         assert_eq!(conflicts.len(), usize::from(is_taken));
         assert_eq!(world.registry.unproven_claims(&service("catalog")), []);
@@ -131,7 +132,7 @@ fn reused_address_is_taken_from_suspect_instance_by_registration() {
     let old = register_at_shared_address(&mut world, "s", "a", 1);
     world.apply(&suspect(vec![old.clone()])).unwrap();
     assert_eq!(world.status("s", "a"), Some(Status::Suspect));
-    // Both instances belong to one service, so both changes must result in one new view.
+    // The removal and the registration affect the same service, so they produce a single view.
     register_at_shared_address(&mut world, "s", "b", 2);
     assert_eq!(world.status("s", "a"), None);
     let is_change = |event: &&Event| matches!(event, Event::ServiceChanged(_));
@@ -140,7 +141,7 @@ fn reused_address_is_taken_from_suspect_instance_by_registration() {
 }
 
 #[test]
-fn newest_registration_of_address_stays_while_it_is_suspect() {
+fn newest_owner_keeps_address_while_suspect() {
     let mut world = World::default();
     let old = register_at_shared_address(&mut world, "old", "a", 1);
     let new = register_at_shared_address(&mut world, "new", "b", 2);
@@ -154,7 +155,7 @@ fn newest_registration_of_address_stays_while_it_is_suspect() {
 }
 
 #[test]
-fn process_that_registers_anew_does_not_get_the_address_back() {
+fn reregistering_does_not_reclaim_a_reused_address() {
     let mut world = World::default();
     let old = register_at_shared_address(&mut world, "old", "a", 1);
     world.apply(&suspect(vec![old.clone()])).unwrap();
@@ -181,7 +182,7 @@ fn process_that_registers_anew_does_not_get_the_address_back() {
 
 #[test]
 fn process_keeps_address_that_it_registered_for_several_services() {
-    // In the second case, no process id is known, and both registrations have the same instance id.
+    // The second case has no process ID, so the shared instance ID identifies the process.
     for (process, other) in [(7, "b"), (0, "a")] {
         let mut world = World::default();
         let first = register_at_shared_address(&mut world, "s", "a", process);
@@ -194,7 +195,7 @@ fn process_keeps_address_that_it_registered_for_several_services() {
 }
 
 #[test]
-fn address_of_two_processes_that_send_keepalives_is_a_conflict() {
+fn two_live_processes_at_one_address_conflict() {
     let mut world = World::default();
     register_at_shared_address(&mut world, "s", "a", 1);
     register_at_shared_address(&mut world, "t", "b", 2);
@@ -209,7 +210,7 @@ fn address_of_two_processes_that_send_keepalives_is_a_conflict() {
             .collect();
         assert_eq!(ids, ["a", "b"]);
     }
-    // An instance that gets no calls causes no conflict.
+    // A drained instance receives no traffic, so it can't conflict.
     let drained = adjust("s", "a", Adjustment::Drain(None));
     world.apply(&drained).unwrap();
     for service_name in ["s", "t"] {
@@ -218,7 +219,7 @@ fn address_of_two_processes_that_send_keepalives_is_a_conflict() {
 }
 
 #[test]
-fn address_is_lost_once_to_all_instances_of_a_registration() {
+fn batch_registration_emits_bounded_address_reuse_events() {
     let mut world = World::default();
     let old = ["a", "b", "c"].map(|id| register_at_shared_address(&mut world, "old", id, 1));
     let new = ["d", "e", "f"].map(|id| shared_address_spec(id, 2));
@@ -243,18 +244,19 @@ fn service_has_a_limited_number_of_instances_at_one_address() {
         matches!(rejected, Err(Rejection::Full { .. })),
         "{rejected:?}"
     );
-    // Registered instances can register again. Other services can use the address.
+    // The limit doesn't prevent re-registration, and it applies per service.
     world.apply(&register_batch("s", &specs[1..])).unwrap();
     world.apply(&register_batch("t", &specs[1..])).unwrap();
 }
 
-/// Each occurrence would get the same lease, and free the metadata of the same earlier instance.
+/// Duplicates would share a lease, and the metadata of the instance they replace would be
+/// subtracted twice.
 #[test]
-fn registration_that_has_an_id_twice_is_refused() {
+fn batch_with_duplicate_ids_is_rejected() {
     let mut world = World::default();
     for ids in [["a", "a", "b"], ["a", "b", "b"]] {
         let specs = ids.map(|id| shared_address_spec(id, 0));
         let rejected = world.rejected(&register_batch("s", &specs));
-        assert!(rejected.to_string().contains("only once"), "{rejected}");
+        assert!(rejected.to_string().contains("must be unique"), "{rejected}");
     }
 }

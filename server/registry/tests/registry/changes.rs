@@ -1,4 +1,4 @@
-//! Rules for all changes by operators.
+//! Tests for behavior that all operator changes share.
 
 use trimtab_registry::command::{Adjustment, Command};
 use trimtab_registry::rejection::Rejection;

@@ -1,5 +1,4 @@
-//! Decisions of operators hold: against scripts, against other rollbacks, and against reported
-//! routes.
+//! Tests that scripts, later rollbacks and reported routes don't undo an operator's decision.
 
 use trimtab_registry::outcome::Effect;
 use trimtab_registry::rejection::Rejection;
@@ -19,11 +18,11 @@ fn releases() -> World {
 }
 
 #[test]
-fn group_that_was_rolled_back_gets_weight_only_by_a_retry() {
+fn rolled_back_group_needs_retry_to_regain_weight() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(canary("v2", 1_000)).unwrap();
     world.rollback().unwrap();
-    // The mark outlives the instances of the group, and a restart of the replica.
+    // The rolled-back state survives both losing every instance and a replica restart.
     let lease = world.lease("s", "v2-0");
     world.apply(&deregister(lease)).unwrap();
     world.register("s", "v2", "v2-0");
@@ -44,7 +43,7 @@ fn group_that_was_rolled_back_gets_weight_only_by_a_retry() {
 }
 
 #[test]
-fn rollback_before_the_first_step_holds_too() {
+fn dark_group_can_be_rolled_back() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     roll_back(&mut world, "v2");
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
@@ -52,7 +51,7 @@ fn rollback_before_the_first_step_holds_too() {
 }
 
 #[test]
-fn standby_group_that_is_named_by_mistake_stays_available() {
+fn rolling_back_a_standby_group_leaves_it_available() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
     roll_back(&mut world, "v1");
@@ -107,7 +106,7 @@ fn rollback_keeps_a_later_canary_and_a_later_rollback() {
 }
 
 #[test]
-fn rollback_after_a_switch_returns_to_the_groups_that_had_the_calls_last() {
+fn rollback_after_a_switch_restores_the_last_active_groups() {
     let mut world = releases();
     let older = [("v1", 8_000), ("v2", 1_000), ("v3", 1_000)];
     world.shift(weights(&older)).unwrap();
@@ -130,7 +129,7 @@ fn rollback_does_not_return_to_a_canary_that_was_ended() {
 }
 
 #[test]
-fn rollback_of_two_groups_gives_calls_to_neither() {
+fn rollback_covers_both_groups_of_a_deploy() {
     let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
     let all = [("v1", 8_000), ("v2", 1_000), ("v3", 1_000)];
     world.shift(weights(&all)).unwrap();
@@ -149,7 +148,7 @@ fn rollback_never_returns_to_a_group_that_was_rolled_back() {
     let v2 = || Undo::Group(Some(group("v2")));
     let rejection = world.rejected(&rollback("s", v2())).to_string();
     assert!(
-        rejection.starts_with("v3 is a newer release"),
+        rejection.contains("v3, which is a newer release"),
         "{rejection}"
     );
     world.routed(&rollback_all(&["s"], v2(), forced())).unwrap();
@@ -159,7 +158,7 @@ fn rollback_never_returns_to_a_group_that_was_rolled_back() {
 }
 
 #[test]
-fn shift_that_changes_nothing_holds_against_a_reported_route() {
+fn reported_route_does_not_override_a_no_op_shift() {
     let mut world = World::with(&[("v3", 1)]);
     assert_eq!(world.shift(switch("v3")).unwrap().effect, Effect::Unchanged);
     world.registry = round_trip(&world.registry);
@@ -171,7 +170,7 @@ fn shift_that_changes_nothing_holds_against_a_reported_route() {
 }
 
 #[test]
-fn teardown_holds_against_a_reported_route() {
+fn reported_route_does_not_override_a_teardown() {
     let mut world = World::with(&[("v3", 1), ("v2", 1)]);
     world.apply(&teardown("s", "v2", change())).unwrap();
     let lease = world.lease("s", "v2-0");
@@ -184,7 +183,7 @@ fn teardown_holds_against_a_reported_route() {
 }
 
 #[test]
-fn reported_route_after_a_restore_ends_with_a_shift_but_not_with_a_mark() {
+fn fallback_route_is_cleared_by_a_shift_but_not_by_a_dark_group_rollback() {
     let mut world = World::with(&[("v1", 1), ("v3", 1)]);
     let at = Position {
         index: 1_000,

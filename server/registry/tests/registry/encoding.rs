@@ -1,8 +1,8 @@
-//! The encoding of commands and snapshots. Replicas of other releases read these bytes from their
-//! logs.
+//! Golden tests for the command and snapshot encodings, which other Trimtab versions must be able
+//! to read.
 //!
-//! If a test fails because a field or a command is new, run it with `TRIMTAB_BLESS=1`. After a
-//! release, no other change of the bytes is allowed.
+//! After adding a field or command, update the golden files with `TRIMTAB_BLESS=1`. Any other
+//! change to a released encoding breaks compatibility.
 
 use std::path::PathBuf;
 
@@ -19,7 +19,7 @@ use crate::snapshot::{encode, full_world};
 use crate::sources::{allow, lost, ready, remove_source, set};
 use crate::world::*;
 
-/// Commands of every kind, with all of their options.
+/// Returns sample commands that cover a wide range of types and options.
 fn commands() -> Vec<Command> {
     let key = |lease| trimtab_registry::instance::LeaseKey {
         service: service("catalog"),
@@ -79,7 +79,7 @@ fn commands() -> Vec<Command> {
 }
 
 #[test]
-fn commands_keep_their_bytes() {
+fn command_encoding_is_stable() {
     let commands = commands();
     let encoded: Vec<Vec<u8>> = commands.iter().map(Command::encode).collect();
     assert_golden("commands", &encoded);
@@ -89,14 +89,14 @@ fn commands_keep_their_bytes() {
 }
 
 #[test]
-fn snapshots_keep_their_bytes() {
+fn snapshot_encoding_is_stable() {
     let registry = full_world().registry;
     assert_golden("snapshot", &[encode(&registry)]);
     assert_eq!(round_trip(&registry), registry);
 }
 
 #[test]
-fn fields_of_a_later_release_are_ignored_and_its_commands_are_refused() {
+fn unknown_fields_are_ignored_and_unknown_commands_are_rejected() {
     // Field 1000 with the value 1.
     let added = [0xc0, 0x3e, 1];
     for command in commands() {
@@ -106,12 +106,12 @@ fn fields_of_a_later_release_are_ignored_and_its_commands_are_refused() {
     }
     let rejected = Command::decode(&added).unwrap_err().to_string();
     assert!(
-        rejected.contains("this release of trimtab knows"),
+        rejected.contains("is not supported by this trimtab release"),
         "{rejected}"
     );
 }
 
-/// The examples above leave some fields out. This list has all of them.
+/// Extracts every field definition from the source, since the samples above don't set them all.
 #[test]
 fn fields_keep_their_numbers_and_types() {
     let tables = [
@@ -132,7 +132,7 @@ fn fields_keep_their_numbers_and_types() {
             let (name, _) = lines.next().unwrap().split_once(':').unwrap();
             fields.push(format!("{message} {name} {line}\n"));
         } else if line.starts_with(char::is_numeric) && !line.contains("=>") {
-            // Without the Rust type, which is not in the bytes.
+            // Omit the Rust type, which doesn't affect the encoding.
             let field = line.split([':', ',']).next().unwrap();
             let kind = line.split_once(" =").map_or("", |(_, kind)| kind);
             fields.push(format!("{message} {field}{}\n", kind.trim_end_matches(',')));
@@ -148,7 +148,7 @@ fn assert_golden(name: &str, values: &[Vec<u8>]) {
     assert_golden_text(&format!("{name}.hex"), &hex.join("\n"));
 }
 
-/// Compares a text with a golden file. Writes the file first if `TRIMTAB_BLESS` is set.
+/// Compares `text` with a golden file, first updating the file if `TRIMTAB_BLESS` is set.
 fn assert_golden_text(file: &str, text: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")

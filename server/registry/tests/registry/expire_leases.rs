@@ -1,5 +1,4 @@
-//! The leader's decisions about leases take effect only on leases that have not changed since the
-//! decision.
+//! Tests for lease expiry. The leader's decision only applies if the lease hasn't changed since.
 
 use trimtab_registry::command::{Adjustment, ExpireLeases, Expiry};
 use trimtab_registry::event::Event;
@@ -33,8 +32,8 @@ fn decide(world: &mut World, request: ExpireLeases) -> ExpiryResult {
     }
 }
 
-/// A registry with one instance, which is SUSPECT. Also returns its lease, and the revision at
-/// which it became SUSPECT.
+/// Returns a registry with one suspect instance, its lease, and the revision when it became
+/// suspect.
 fn suspected() -> (World, LeaseKey, Revision) {
     let mut world = World::with(&[("v1", 1)]);
     let key = world.lease("s", "v1-0");
@@ -79,7 +78,7 @@ fn lease_that_is_not_suspect_does_not_expire() {
 }
 
 #[test]
-fn expiry_names_the_suspicion_that_it_follows() {
+fn expiry_decided_before_a_revival_is_stale() {
     let (mut world, key, first) = suspected();
     decide(&mut world, revive(&key));
     world.apply(&suspect(vec![key.clone()])).unwrap();
@@ -101,7 +100,7 @@ fn expiry_of_an_old_lease_does_not_affect_the_new_one() {
 }
 
 #[test]
-fn decision_of_another_term_has_no_effect() {
+fn expiry_from_an_earlier_term_has_no_effect() {
     let (mut world, key, since) = suspected();
     let command = trimtab_registry::command::Command::ExpireLeases(ExpireLeases {
         term: TERM - 1,
@@ -117,7 +116,7 @@ fn decision_of_another_term_has_no_effect() {
 }
 
 #[test]
-fn lease_named_twice_expires_once() {
+fn duplicate_lease_expires_once() {
     let (mut world, key, since) = suspected();
     let mut twice = expire(&key, since);
     twice.expire.extend(twice.expire.clone());
@@ -130,7 +129,7 @@ fn lease_named_twice_expires_once() {
 }
 
 #[test]
-fn many_leases_of_a_service_are_one_change_of_it() {
+fn lease_batch_produces_one_service_change() {
     let mut world = World::with(&[("v1", 50)]);
     let keys = (0..50)
         .map(|i| world.lease("s", &format!("v1-{i}")))
@@ -161,7 +160,7 @@ fn number_of_leases_in_a_command_is_limited() {
 }
 
 #[test]
-fn capacity_that_an_operator_set_ends_with_the_lease() {
+fn capacity_override_ends_with_the_lease() {
     let (mut world, key, since) = suspected();
     let half = Adjustment::Capacity(Some(capacity(50)));
     world.apply(&adjust("s", "v1-0", half)).unwrap();

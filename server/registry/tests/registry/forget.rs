@@ -1,5 +1,4 @@
-//! Services without instances: the time at which the last instance left, and the removal of the
-//! service.
+//! Tests for tracking and forgetting services that have no instances left.
 
 use trimtab_registry::event::Event;
 use trimtab_registry::limits::HISTORY_TOTAL_MAX;
@@ -10,7 +9,7 @@ use trimtab_registry::timestamp::Timestamp;
 use crate::world::*;
 
 #[test]
-fn group_knows_since_when_it_has_no_instance() {
+fn group_records_when_its_last_instance_left() {
     let mut world = World::with(&[("v1", 2)]);
     let left_at = |world: &World| {
         let service = world.registry.service(&service("s")).unwrap();
@@ -26,7 +25,7 @@ fn group_knows_since_when_it_has_no_instance() {
 }
 
 #[test]
-fn service_without_instances_is_forgotten_and_another_one_is_not() {
+fn only_services_without_instances_can_be_forgotten() {
     let mut world = World::with(&[("v1", 1)]);
     let rejected = world.rejected(&forget(&["s"]));
     assert!(matches!(rejected, Rejection::InUse { instances: 1, .. }));
@@ -46,11 +45,10 @@ fn service_without_instances_is_forgotten_and_another_one_is_not() {
 }
 
 #[test]
-fn registry_of_many_services_keeps_fewer_changes_of_each() {
+fn history_per_service_shrinks_in_large_registries() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     for number in 0..20_000 {
-        // Each instance has its own address. Otherwise the registry compares each registration with
-        // all others.
+        // Distinct IDs give distinct addresses, which avoids a quadratic address conflict check.
         world.register(&format!("s{number}"), "v1", &format!("a{number}"));
     }
     for _ in 0..40 {

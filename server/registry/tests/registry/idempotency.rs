@@ -1,4 +1,4 @@
-//! Operator requests that are repeated, arrive late, or reuse a request id.
+//! Tests for operator requests that are retried, arrive late or reuse a request ID.
 
 use trimtab_registry::command::{Adjustment, Change, Command, SetStatus, Target};
 use trimtab_registry::instance::{DeclaredStatus, Status};
@@ -10,7 +10,7 @@ use trimtab_registry::timestamp::Timestamp;
 
 use crate::world::*;
 
-/// A change whose request starts at the current revision.
+/// Returns a change whose request starts at the current revision.
 fn starting(world: &World, request_id: &str) -> Change {
     Change {
         started: Some(world.registry.applied().revision()),
@@ -41,7 +41,7 @@ fn superseded(rejection: &Rejection) -> String {
 }
 
 #[test]
-fn old_attempt_of_a_switch_that_changed_nothing_changes_nothing_later() {
+fn late_retry_of_a_no_op_switch_has_no_effect() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
     let request = switch_to("v2", starting(&world, "a"));
@@ -52,7 +52,7 @@ fn old_attempt_of_a_switch_that_changed_nothing_changes_nothing_later() {
     assert_eq!(late.effect, Effect::Unchanged);
     assert_eq!(world.weights("s"), "v1=10000");
     let message =
-        "since then ops asked for a switch to v1 at revision 5; the weights now are v1 100%";
+        "Since then, ops requested a switch to v1 at revision 5, and the weights are now v1 100%";
     assert!(
         late.warnings[0].text.contains(message),
         "{:?}",
@@ -61,19 +61,19 @@ fn old_attempt_of_a_switch_that_changed_nothing_changes_nothing_later() {
 }
 
 #[test]
-fn unanswered_request_is_refused_after_a_newer_one_even_if_that_changed_nothing() {
+fn delayed_request_is_superseded_even_by_a_no_op() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let lost = switch_to("v2", starting(&world, "a"));
     let newer = world.shift(switch("v1")).unwrap();
     assert_eq!(newer.effect, Effect::Unchanged);
     let message = superseded(&world.rejected(&lost));
     assert!(
-        message.contains("ops asked for a switch to v1"),
+        message.contains("ops requested a switch to v1"),
         "{message}"
     );
-    assert!(message.contains("weights now are v1 100%"), "{message}");
+    assert!(message.contains("weights are now v1 100%"), "{message}");
 
-    // The operator starts the same command again.
+    // The operator reruns the command.
     let again = switch_to("v2", starting(&world, "a"));
     assert_eq!(world.routed(&again).unwrap().effect, Effect::Changed);
 }
@@ -88,17 +88,17 @@ fn old_drain_does_not_win_over_a_later_undrain() {
     world.apply(&adjust("s", "v1-0", undrain)).unwrap();
 
     let Ok(Outcome::Adjusted { warnings, .. }) = world.apply(&original) else {
-        panic!("a repeated request must get the first answer");
+        panic!("a retry should return the original outcome");
     };
     assert!(
         warnings[0].text.contains("an undrain of instance v1-0"),
         "{warnings:?}"
     );
     let message = superseded(&world.rejected(&lost));
-    assert!(message.contains("instance v1-0 is READY now"), "{message}");
+    assert!(message.contains("instance v1-0 is now READY"), "{message}");
     assert_eq!(world.status("s", "v1-0"), Some(Status::Ready));
 
-    // A change of another instance or of the route does not supersede a drain.
+    // Changes to the route or to other instances don't supersede a drain.
     let other = adjust_with("v1-1", drain, starting(&world, "c"));
     world.apply(&adjust("s", "v1-0", drain)).unwrap();
     world.shift(switch("v1")).unwrap();
@@ -106,7 +106,7 @@ fn old_drain_does_not_win_over_a_later_undrain() {
 }
 
 #[test]
-fn old_report_of_a_status_does_not_replace_a_newer_one() {
+fn stale_status_update_is_ignored() {
     let mut world = World::with(&[("v1", 1)]);
     let lease = world.lease("s", "v1-0");
     let report = |status, sequence| {
@@ -127,7 +127,7 @@ fn old_report_of_a_status_does_not_replace_a_newer_one() {
 }
 
 #[test]
-fn refused_request_stays_refused_until_its_command_is_started_again() {
+fn rejection_is_replayed_until_the_command_is_rerun() {
     let mut world = World::with(&[("v1", 4), ("v2", 1)]);
     let request = switch_to("v2", starting(&world, "a"));
     let rejection = world.rejected(&request);
@@ -144,7 +144,7 @@ fn refused_request_stays_refused_until_its_command_is_started_again() {
 }
 
 #[test]
-fn reused_id_is_refused_with_what_it_was_used_for() {
+fn reused_request_id_is_rejected_with_its_original_use() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.add_instances("other", "v1", 1);
     let keep = |policy| {
@@ -191,7 +191,7 @@ fn reused_id_is_refused_with_what_it_was_used_for() {
     world.apply(&switch_to("v2", named("a"))).unwrap();
     let message = world.rejected(&switch_to("v1", named("a"))).to_string();
     assert!(
-        message.contains("ops asked for a switch to v2 at revision 4"),
+        message.contains("ops requested a switch to v2 at revision 4"),
         "{message}"
     );
     let both = vec![to("s", switch("v2")), to("other", switch("v1"))];
@@ -199,7 +199,7 @@ fn reused_id_is_refused_with_what_it_was_used_for() {
 }
 
 #[test]
-fn repeated_request_may_differ_in_guards_and_in_what_is_said_of_it() {
+fn retry_may_differ_in_guards_and_metadata() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.apply(&switch_to("v2", named("a"))).unwrap();
     let mut request = to("s", switch("v2"));
@@ -215,7 +215,7 @@ fn repeated_request_may_differ_in_guards_and_in_what_is_said_of_it() {
 }
 
 #[test]
-fn two_rollbacks_at_the_same_time_go_back_once() {
+fn concurrent_rollbacks_apply_once() {
     let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
     world.shift(switch("v2")).unwrap();
     world.shift(switch("v3")).unwrap();
@@ -226,14 +226,15 @@ fn two_rollbacks_at_the_same_time_go_back_once() {
     assert_eq!(world.routed(&first).unwrap().effect, Effect::Changed);
     let twin = world.routed(&second).unwrap();
     assert_eq!(twin.effect, Effect::Unchanged);
-    let message = "nothing to change: no calls of s go to v3 since a rollback by ops at revision 6";
+    let message = "nothing to change: s v3 already receives no traffic, following a rollback by ops at \
+         revision 6";
     assert!(
         twin.warnings[0].text.starts_with(message),
         "{:?}",
         twin.warnings
     );
     assert_eq!(world.weights("s"), "v2=10000");
-    // Every attempt of a request gets the same answer.
+    // A retry gets the same response.
     assert_eq!(world.routed(&second).unwrap(), twin);
 
     let [first, second] = both(&world, Undo::LastChange).map(|command| match command {
@@ -249,7 +250,7 @@ fn two_rollbacks_at_the_same_time_go_back_once() {
 }
 
 #[test]
-fn old_rollback_does_not_take_a_second_try_back() {
+fn delayed_rollback_does_not_undo_a_redeploy() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(canary("v2", 100)).unwrap();
     let lost = rollback_all(&["s"], Undo::Group(None), starting(&world, "a"));
@@ -260,7 +261,7 @@ fn old_rollback_does_not_take_a_second_try_back() {
 }
 
 #[test]
-fn two_switches_to_one_group_at_the_same_time_are_no_conflict() {
+fn concurrent_switches_to_the_same_group_do_not_conflict() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let [first, second] = ["a", "b"].map(|id| switch_to("v2", starting(&world, id)));
     assert_eq!(world.routed(&first).unwrap().effect, Effect::Changed);
@@ -268,10 +269,10 @@ fn two_switches_to_one_group_at_the_same_time_are_no_conflict() {
 }
 
 #[test]
-fn request_from_before_what_is_remembered_is_refused() {
+fn request_older_than_the_records_is_rejected() {
     let too_early = |rejection: Rejection| {
-        let is_so = matches!(rejection, Rejection::StartedTooEarly { .. });
-        assert!(is_so, "{rejection}");
+        let is_too_early = matches!(rejection, Rejection::StartedTooEarly { .. });
+        assert!(is_too_early, "{rejection}");
     };
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let lost = switch_to("v2", starting(&world, "a"));
@@ -281,7 +282,7 @@ fn request_from_before_what_is_remembered_is_refused() {
     }
     too_early(world.rejected(&lost));
 
-    // The registry forgets the requests of a service that ended.
+    // Removing a service discards its request records.
     let mut world = World::with(&[("v1", 1)]);
     let lost = switch_to("v1", starting(&world, "a"));
     world.apply(&teardown("s", "v1", forced())).unwrap();
@@ -291,15 +292,14 @@ fn request_from_before_what_is_remembered_is_refused() {
     world.add_instances("s", "v1", 1);
     too_early(world.rejected(&lost));
 
-    // After the restore of a backup, the registry does not know the requests that were answered
-    // after the backup.
+    // A restored registry has no record of requests handled after the backup was taken.
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let lost = switch_to("v2", starting(&world, "a"));
     let index = world.registry.applied().index + 1_000;
     let at = Position { index, term: TERM };
     world.registry.rebase_revisions(at).unwrap();
     too_early(world.rejected(&lost));
-    // The request started in another registry, at a later revision.
+    // A start revision in the future means that the request began on a different registry.
     let ahead = Change {
         started: Some(Revision(index + 1_000)),
         ..named("b")

@@ -1,4 +1,4 @@
-//! Invariants of every registry, and of every applied command.
+//! Invariant checks that the property tests run after each command.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(crate) fn views(registry: &Registry) -> BTreeMap<String, ServiceView> {
     views.map(|view| (view.service.to_string(), view)).collect()
 }
 
-/// All leases. The value is whether the instance is leaving.
+/// Maps each lease to whether its instance is leaving.
 fn leases(registry: &Registry) -> BTreeMap<LeaseKey, bool> {
     let service_leases = |service: &trimtab_registry::service::Service| {
         let name = service.name().clone();
@@ -30,7 +30,7 @@ fn leases(registry: &Registry) -> BTreeMap<LeaseKey, bool> {
     registry.services().flat_map(service_leases).collect()
 }
 
-/// Checks the invariants of a registry.
+/// Checks that routes, groups, instances and rollouts are consistent with each other.
 pub(crate) fn check_invariants(registry: &Registry) {
     check_rollouts(registry);
     for service in registry.services() {
@@ -78,7 +78,7 @@ pub(crate) fn check_invariants(registry: &Registry) {
     }
 }
 
-/// Checks that a live rollout is the only one of its services, and that they have its share.
+/// Checks that each service has at most one live rollout, and that its view matches that rollout.
 fn check_rollouts(registry: &Registry) {
     for view in registry.services().filter_map(|service| service.view()) {
         let mut rollouts = registry.rollouts().for_service(&view.service);
@@ -116,7 +116,7 @@ pub(crate) fn check_addresses(registry: &Registry) {
     }
 }
 
-/// Checks that the outcome and the events of a command match the changes of the registry.
+/// Checks that a command's outcome and events match what it changed in the registry.
 pub(crate) fn check_step(before: &Registry, world: &World, command: &Command, outcome: &Outcome) {
     let at = world.registry.applied().revision();
     let (old, new) = (views(before), views(&world.registry));
@@ -182,7 +182,7 @@ pub(crate) fn check_step(before: &Registry, world: &World, command: &Command, ou
     }
 }
 
-/// Checks that only a retry gives a rule to a group that was rolled back.
+/// Checks that a rule can only target a rolled-back group after a change with `retry` set.
 fn check_marks(before: &Registry, now: &Registry, command: &Command) {
     if matches!(command, Command::Shift(request) if request.change.retry) {
         return;

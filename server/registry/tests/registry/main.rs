@@ -1,9 +1,9 @@
-//! Tests of the registry through its public API.
+//! Tests the registry state machine through its public API.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
-    reason = "what a test sets up must succeed; clippy knows test functions only"
+    reason = "test helpers may panic, but clippy only exempts test functions"
 )]
 
 mod addresses;

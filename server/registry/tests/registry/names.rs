@@ -1,4 +1,4 @@
-//! The rules for names, addresses, weights and other values, and the errors for invalid values.
+//! Validation tests for names, addresses, weights and other values.
 
 use std::collections::BTreeMap;
 
@@ -119,7 +119,7 @@ fn metadata() {
 }
 
 #[test]
-fn texts_of_changes() {
+fn actor_reason_and_request_id() {
     assert!(Actor::parse(&"a".repeat(128)).is_ok());
     assert!(Actor::parse(&"a".repeat(129)).is_err());
     assert!(Reason::parse(&"a".repeat(513)).is_err());
@@ -137,16 +137,16 @@ fn weights() {
     let message = |pairs_: &[(&str, u32)]| pairs(pairs_).unwrap_err().to_string();
     assert_eq!(
         message(&[("a", 5_000), ("b", 4_000)]),
-        "weights must sum to 10,000, but is \"a sum of 9000\""
+        "weights must sum to 10,000 (got \"a sum of 9000\")"
     );
-    assert!(message(&[]).contains("must name 1 to 100 groups"));
-    assert!(message(&[("a", 5_000), ("a", 5_000)]).contains("each group once"));
-    assert!(message(&[("a", 0), ("b", 10_000)]).starts_with("weights[a] must be 1 to 10,000"));
+    assert!(message(&[]).contains("must list 1 to 100 groups"));
+    assert!(message(&[("a", 5_000), ("a", 5_000)]).contains("duplicate groups"));
+    assert!(message(&[("a", 0), ("b", 10_000)]).starts_with("weights[a] must be between 1 and 10,000"));
     assert!(message(&[("a", u32::MAX), ("b", 10_001)]).starts_with("weights[a]"));
 }
 
 #[test]
-fn long_values_are_shown_in_part() {
+fn long_values_are_truncated_in_errors() {
     let invalid = ServiceName::parse(&"ü".repeat(4_000)).unwrap_err();
     assert!(invalid.value.len() < 120, "{}", invalid.value);
     assert!(invalid.value.ends_with("(8000 bytes)"));

@@ -1,4 +1,4 @@
-//! Drains and capacities that operators set for instances.
+//! Tests for operator drains and capacity overrides.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ fn drained_instance_stays_draining_whatever_it_reports() {
 }
 
 #[test]
-fn capacity_is_overruled_and_restored() {
+fn capacity_can_be_overridden_and_reset() {
     let mut world = World::with(&[("v1", 1)]);
     let effective = |world: &World| {
         let view = world.registry.view(&service("s")).unwrap();
@@ -63,15 +63,15 @@ fn override_that_is_already_set_changes_nothing() {
 }
 
 #[test]
-fn draining_the_last_ready_instance_takes_force() {
+fn draining_the_last_ready_instance_requires_force() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let message = warnings(world.apply(&adjust("s", "v1-0", Adjustment::Drain(None))));
-    let moved = "group v1 has weight 100% and no ready instance: its calls go to v2";
+    let moved = "group v1 has a weight of 100% but no ready instances, so its traffic goes to v2";
     assert_eq!(message, [moved]);
     let last = adjust("s", "v2-0", Adjustment::Drain(None));
     let rejection = world.rejected(&last);
     assert!(matches!(rejection, Rejection::LastReady { .. }));
-    let reason = "without instance v2-0, service s has no ready instance";
+    let reason = "s would have no ready instances without instance v2-0";
     assert!(rejection.to_string().starts_with(reason), "{rejection}");
     let Command::AdjustInstance(request) = last else {
         panic!("not an adjustment");
@@ -81,12 +81,13 @@ fn draining_the_last_ready_instance_takes_force() {
         change,
         ..request
     })));
-    let outage = "no instance of s is ready: all its calls fail\nTo end a drain: Undrain s v2-0";
+    let outage = "s has no ready instances, so all requests will fail\nTo undrain the instance: Undrain s \
+         v2-0";
     assert_eq!(message, [outage]);
 }
 
 #[test]
-fn drain_lasts_while_the_instance_is_away() {
+fn drain_survives_deregistration() {
     let mut world = World::with(&[("v1", 2)]);
     world
         .apply(&adjust("s", "v1-0", Adjustment::Drain(None)))
@@ -113,7 +114,7 @@ fn drain_lasts_while_the_instance_is_away() {
 }
 
 #[test]
-fn end_of_a_drain_does_not_end_a_newer_one() {
+fn drain_expiry_does_not_cancel_a_newer_drain() {
     let mut world = World::with(&[("v1", 2)]);
     world
         .apply(&adjust(
@@ -127,7 +128,7 @@ fn end_of_a_drain_does_not_end_a_newer_one() {
         Command::AdjustInstance(world.registry.undrain(service("s"), instance(id), at))
     };
     let late = undrain(&world, "v1-0");
-    // An operator drains the instance again before the first drain ends.
+    // An operator extends the drain before the original expiry is applied.
     let longer = adjust("s", "v1-0", Adjustment::Drain(Some(Duration::from_secs(5))));
     world.apply(&longer).unwrap();
     assert!(matches!(
@@ -139,7 +140,7 @@ fn end_of_a_drain_does_not_end_a_newer_one() {
 }
 
 #[test]
-fn changes_of_groups_and_instances_are_in_the_history() {
+fn group_and_instance_changes_are_recorded_in_history() {
     let mut world = World::with(&[("v1", 2), ("v2", 1)]);
     for adjustment in [
         Adjustment::Drain(None),

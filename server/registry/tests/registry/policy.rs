@@ -1,4 +1,4 @@
-//! The policy of a route.
+//! Tests for changing and validating a route's policy.
 
 use trimtab_registry::history::ChangeKind;
 use trimtab_registry::outcome::Effect;
@@ -13,7 +13,7 @@ fn current_policy(world: &World) -> RoutePolicy {
 }
 
 #[test]
-fn the_policy_changes_alone_and_comes_back_with_a_step() {
+fn policy_change_keeps_weights_and_can_be_undone() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world
         .shift(weights(&[("v1", 9_000), ("v2", 1_000)]))
@@ -34,17 +34,17 @@ fn the_policy_changes_alone_and_comes_back_with_a_step() {
 }
 
 #[test]
-fn a_policy_is_changed_though_nothing_is_ready() {
+fn policy_can_change_without_ready_instances() {
     let mut world = World::with(&[("v1", 1)]);
     let lease = world.lease("s", "v1-0");
     world.apply(&suspect(vec![lease])).unwrap();
     let routed = world.routed(&policy("s", full_policy())).unwrap();
     assert_eq!(routed.effect, Effect::Changed);
-    assert_eq!(routed.warnings.len(), 1, "a warning must report it");
+    assert_eq!(routed.warnings.len(), 1, "should warn that no instance is ready");
 }
 
 #[test]
-fn every_number_has_its_bounds() {
+fn policy_values_are_range_checked() {
     assert!(SubsetSize::new("subset_size", 0).is_ok());
     assert!(SubsetSize::new("subset_size", 10_000).is_ok());
     assert!(SlowStart::from_millis("slow_start", 3_600_000).is_ok());
@@ -55,11 +55,11 @@ fn every_number_has_its_bounds() {
     assert!(
         rejected
             .to_string()
-            .starts_with("policy.slow_start must be 0 ms to 1 h, but is")
+            .starts_with("policy.slow_start must be between 0 ms and 1 h (got ")
     );
     let rejected = SubsetSize::new("policy.subset_size", 10_001).unwrap_err();
     assert_eq!(
         rejected.to_string(),
-        "policy.subset_size must be 0 to 10000, but is \"10001\""
+        "policy.subset_size must be between 0 and 10000 (got \"10001\")"
     );
 }

@@ -14,7 +14,7 @@ use crate::invariants::{check_addresses, check_invariants, check_step};
 use crate::snapshot::encode;
 use crate::steps::{GROUPS, any_weights, policies, populated, steps, targets};
 use crate::world::*;
-/// The outcome without the revisions that a dry run cannot know.
+/// Clears the revisions in `outcome`, which a dry run can't predict.
 pub(crate) fn without_revisions(outcome: Outcome) -> Outcome {
     let none = Revision::default();
     match outcome {
@@ -61,7 +61,7 @@ pub(crate) fn without_revisions(outcome: Outcome) -> Outcome {
             let changed = std::sync::Arc::make_mut(&mut rollout);
             (changed.id, changed.route_revision) = (none, none);
             let Outcome::Shifted(routed) = without_revisions(Outcome::Shifted(routed)) else {
-                panic!("another kind of outcome");
+                panic!("unexpected outcome");
             };
             Outcome::Rollout {
                 rollout,
@@ -90,7 +90,7 @@ pub(crate) fn round_trip(registry: &Registry) -> Registry {
 
 proptest! {
     #[test]
-    fn any_sequence_keeps_every_promise(steps in vec(steps(), 1..80)) {
+    fn any_command_sequence_preserves_invariants(steps in vec(steps(), 1..80)) {
         let mut world = populated();
         for step in &steps {
             let command = step.command(&world.registry);
@@ -114,8 +114,8 @@ proptest! {
         assert_eq!(round_trip(&world.registry), world.registry);
     }
 
-    /// One replica applies all commands. Another replica starts from a snapshot of the first one,
-    /// and decodes and applies the remaining commands.
+    /// A replica that starts from a snapshot and decodes the remaining commands must match one that
+    /// applied them all directly.
     #[test]
     fn replicas_agree(steps in vec(steps(), 1..60), middle in any::<proptest::sample::Index>()) {
         let middle = middle.index(steps.len());
@@ -141,10 +141,10 @@ proptest! {
         prop_assert_eq!(other, world.registry);
     }
 
-    /// Each shift adds a route, and each rollback of the last change removes one. In any order, a
-    /// rollback restores the earlier route byte for byte.
+    /// Routes behave like a stack: a shift pushes one, and `Undo::LastChange` pops it, restoring
+    /// the previous route exactly.
     #[test]
-    fn steps_back_restore_the_very_bytes(moves in vec(prop::option::weighted(0.6, targets()), 1..90)) {
+    fn undoing_the_last_change_restores_the_exact_route(moves in vec(prop::option::weighted(0.6, targets()), 1..90)) {
         let mut world = World::default();
         for name in GROUPS {
             world.add_instances("s", name, 1);
@@ -173,9 +173,9 @@ proptest! {
         }
     }
 
-    /// The rollback of a group restores the weights of the last route in which the group had no
-    /// weight. If other groups were changed since, those with weight keep their proportions. The
-    /// policy stays the same. No newer release gets more weight.
+    /// Rolling back a group restores the last weights that excluded it. If other groups have
+    /// changed since, they keep their current proportions instead. The policy is unaffected, and
+    /// newer releases never gain weight.
     #[test]
     fn rollback_of_a_group_restores_the_last_weights_without_it(
         moves in vec((targets(), prop::option::of(policies())), 1..40),
@@ -190,7 +190,7 @@ proptest! {
             }
             let mut request = to("s", target);
             request.policy = policy;
-            // The registry refuses a canary if no other group has weight.
+            // The shift may be rejected, for example if a canary has no other active group.
             let _ = world.apply(&shift(vec![request], forced()));
             earlier.push(route(&world));
         }
@@ -208,7 +208,7 @@ proptest! {
             }
             prop_assert_eq!(after.policy, now.policy);
             prop_assert_eq!(rolled_back.is_ok(), after.weights.get(&name) == 0);
-            // Only a newer release or the lack of an earlier route can prevent the exact result.
+            // The remaining checks only hold if there is an earlier route and no newer release.
             if without.is_none() || GROUPS.map(group).iter().any(is_newer) {
                 continue;
             }
@@ -234,7 +234,7 @@ proptest! {
         }
     }
 
-    /// Commands about one service only, so that long sequences of decisions occur.
+    /// Targets a single service to produce long chains of shifts and rollbacks.
     #[test]
     fn group_that_is_rolled_back_never_has_weight(
         moves in vec(prop_oneof![
@@ -252,7 +252,7 @@ proptest! {
     }
 
     #[test]
-    fn the_rest_is_shared_in_proportion(
+    fn remaining_weight_is_split_proportionally(
         weights in any_weights(),
         name in select(&GROUPS),
         share in 1..=WHOLE,
@@ -274,7 +274,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_refused_or_decoded_but_never_a_panic(bytes in vec(any::<u8>(), 0..300)) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in vec(any::<u8>(), 0..300)) {
         if let Ok(command) = Command::decode(&bytes) {
             let mut world = World::with(&[("g0", 1)]);
             let _ = world.apply(&command);

@@ -1,5 +1,5 @@
-//! A restored registry continues at a later position. Its views are newer for every caller, and
-//! otherwise equal.
+//! Tests for rebasing a restored registry onto a later log position, so that callers accept its
+//! otherwise unchanged views as new.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -49,7 +49,7 @@ fn rebased_views_are_newer_and_otherwise_equal() {
 }
 
 #[test]
-fn a_position_that_is_not_later_is_refused_and_changes_nothing() {
+fn rebase_requires_a_later_position() {
     let world = World::with(&[("v1", 1)]);
     let applied = world.registry.applied();
     for index in [0, applied.index - 1, applied.index] {
@@ -67,7 +67,7 @@ fn a_position_that_is_not_later_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn restored_route_can_be_expected_and_a_lost_one_cannot() {
+fn expected_revision_matches_the_restored_route_but_not_a_lost_one() {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.shift(canary("v2", 100)).unwrap();
     let read = world.route_revision("s");
@@ -89,7 +89,7 @@ fn restored_route_can_be_expected_and_a_lost_one_cannot() {
 }
 
 #[test]
-fn a_rollback_restores_the_route_of_before_byte_for_byte() {
+fn rollback_after_a_rebase_restores_the_exact_route() {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     let first = world.registry.view(&service("s")).unwrap();
     world.shift(switch("v2")).unwrap();
@@ -104,7 +104,7 @@ fn a_rollback_restores_the_route_of_before_byte_for_byte() {
 }
 
 #[test]
-fn a_group_that_comes_back_later_is_not_the_one_a_rollback_meant() {
+fn rollback_does_not_restore_a_recreated_group() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
     world.registry = rebased(&world.registry);
@@ -114,7 +114,7 @@ fn a_group_that_comes_back_later_is_not_the_one_a_rollback_meant() {
     world.register("s", "v1", "v1-0");
     let rejected = world.rollback().unwrap_err();
     assert!(
-        rejected.to_string().contains("torn down since"),
+        rejected.to_string().contains("since been rolled back or torn down"),
         "{rejected}"
     );
 }
@@ -138,7 +138,7 @@ fn leases_stay_valid_and_new_ones_have_unused_ids() {
 }
 
 #[test]
-fn restored_route_without_a_ready_instance_gives_way_to_the_newest_reported_one() {
+fn restored_route_without_ready_instances_falls_back_to_the_newest_report() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(canary("v2", 1_000)).unwrap();
     world.registry = rebased(&world.registry);
@@ -165,7 +165,7 @@ fn restored_route_without_a_ready_instance_gives_way_to_the_newest_reported_one(
     world.register("s", "v1", "v1-0");
     assert_eq!(effective(&world), "v1=9000 v2=1000");
 
-    // A change by an operator removes the fallback route.
+    // An operator's change clears the fallback route.
     let lease = world.lease("s", "v1-0");
     world.apply(&deregister(lease)).unwrap();
     world.shift(switch("v2")).unwrap();
@@ -174,7 +174,7 @@ fn restored_route_without_a_ready_instance_gives_way_to_the_newest_reported_one(
 }
 
 #[test]
-fn answered_request_is_known_after_the_restore() {
+fn request_records_survive_a_restore() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let request = shift(vec![to("s", switch("v2"))], named("one"));
     let before = world.routed(&request).unwrap();
@@ -185,8 +185,8 @@ fn answered_request_is_known_after_the_restore() {
 }
 
 proptest! {
-    /// A restored registry answers all further commands like the original one. Only the revisions
-    /// of views may differ.
+    /// A restored registry handles later commands exactly like the original, apart from view
+    /// revisions.
     #[test]
     fn rebased_registry_behaves_as_the_original(
         before in vec(steps(), 0..40),
@@ -195,7 +195,7 @@ proptest! {
         let mut original = populated();
         for step in before {
             let command = step.command(&original.registry);
-            // A restore pauses rollouts, on purpose.
+            // Skip rollouts, because a restore deliberately pauses them.
             if !matches!(command, Command::StartRollout(_)) {
                 let _ = original.apply(&command);
             }
@@ -232,8 +232,8 @@ proptest! {
         }
     }
 
-    /// The revisions of lost changes do not occur in the restored registry. A rollback to the last
-    /// of them is refused.
+    /// A restored registry never reuses the revisions of lost changes, and rejects a rollback to
+    /// one.
     #[test]
     fn lost_revisions_are_not_used_again(
         before in vec(steps(), 0..30),

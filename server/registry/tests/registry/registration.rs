@@ -1,4 +1,4 @@
-//! Registration, status and deregistration of instances.
+//! Tests for instance registration, status updates and deregistration.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use trimtab_registry::timestamp::Timestamp;
 use crate::world::*;
 
 #[test]
-fn the_first_group_gets_all_and_others_are_dark() {
+fn first_group_gets_all_traffic_and_later_ones_are_dark() {
     let mut world = World::default();
     world.register("s", "v1", "a");
     assert_eq!(world.weights("s"), "v1=10000");
@@ -93,7 +93,7 @@ fn registration_replaces_the_earlier_one_and_keeps_overrides() {
         (Status::Draining, 7)
     );
 
-    // The capacity that an operator set ends with the lease. The drain stays.
+    // A capacity override ends with the lease, but a drain outlives it.
     let lease = world.lease("s", "v1-0");
     world.apply(&deregister(lease)).unwrap();
     world.register("s", "v1", "v1-0");
@@ -104,7 +104,7 @@ fn registration_replaces_the_earlier_one_and_keeps_overrides() {
         (Status::Draining, 100)
     );
 
-    // Another group inherits neither.
+    // Registering in a different group clears both the drain and the capacity override.
     world.apply(&adjust("s", "v1-0", held)).unwrap();
     world.register("s", "v2", "v1-0");
     let view = world.registry.view(&service("s")).unwrap();
@@ -139,12 +139,12 @@ fn batch_registers_as_single_registrations_would() {
     let emitted = |world: &World| {
         let view = world.registry.view(&service("s")).unwrap();
         let one = |instance: &std::sync::Arc<Instance>| {
-            let service_name = (
+            let key = (
                 instance.id().clone(),
                 instance.group().clone(),
                 instance.address().clone(),
             );
-            (service_name, instance.metadata(), instance.status())
+            (key, instance.metadata(), instance.status())
         };
         view.instances.iter().map(one).collect::<Vec<_>>()
     };
@@ -159,13 +159,13 @@ fn batch_registers_all_instances_or_none() {
         .map(|number| format!("i{number}"))
         .collect();
     let specs: Vec<_> = ids.iter().map(|id| spec("v1", id)).collect();
-    // There is room for exactly one more instance.
+    // Fill the service to one instance below its limit.
     world.apply(&register_batch("s", &specs[1..])).unwrap();
     let two = [spec("v1", "i1"), spec("v1", "one-too-many")];
     let rejected = world.apply(&register_batch("s", &two)).unwrap_err();
     assert!(matches!(rejected, Rejection::Full { .. }), "{rejected:?}");
     assert_eq!(world.status("s", "i1"), None);
-    // Only i1 is new. An instance that is already registered needs no additional room.
+    // This batch fits because i2 is already registered, so only i1 counts toward the limit.
     let again = [spec("v1", "i1"), spec("v1", "i2")];
     world.apply(&register_batch("s", &again)).unwrap();
     assert_eq!(world.status("s", "i1"), Some(Status::Ready));
@@ -190,7 +190,7 @@ fn suspect_instance_is_ready_after_it_registers_again() {
 }
 
 #[test]
-fn status_is_accepted_only_under_the_present_lease() {
+fn status_update_requires_the_current_lease() {
     let mut world = World::default();
     let mut starting = spec("v1", "a");
     starting.status = DeclaredStatus::Starting;
@@ -238,7 +238,7 @@ fn first_ready_instance_creates_the_route() {
 }
 
 #[test]
-fn a_draining_instance_does_not_register() {
+fn draining_instance_does_not_register() {
     let mut world = World::default();
     let mut draining = spec("v1", "a");
     draining.status = DeclaredStatus::Draining;
@@ -267,7 +267,7 @@ fn repeated_deregistration_is_accepted() {
 }
 
 #[test]
-fn an_old_lease_does_not_end_a_new_one() {
+fn deregistering_an_old_lease_keeps_the_new_one() {
     let mut world = World::with(&[("v1", 1)]);
     let old = world.lease("s", "v1-0");
     world.register("s", "v1", "v1-0");
@@ -290,7 +290,7 @@ fn dark_group_is_removed_with_its_last_instance() {
 }
 
 #[test]
-fn too_many_groups_forget_the_oldest_that_is_empty() {
+fn group_limit_evicts_the_oldest_empty_group() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
     let lease = world.lease("s", "v1-0");
@@ -312,23 +312,23 @@ fn too_many_groups_forget_the_oldest_that_is_empty() {
     );
 
     let gone = world.rejected(&rollback("s", Undo::Group(None)));
-    assert!(gone.to_string().contains("torn down since"), "{gone}");
+    assert!(gone.to_string().contains("since been rolled back or torn down"), "{gone}");
 }
 
 #[test]
-fn too_many_instances_are_refused() {
+fn too_many_instances_are_rejected() {
     let mut world = World::default();
     for i in 0..INSTANCES_MAX {
         world.apply(&register("s", "v1", &format!("i{i}"))).unwrap();
     }
     let rejection = world.apply(&register("s", "v1", "one-more")).unwrap_err();
     assert!(rejection.to_string().contains("20000"), "{rejection}");
-    // An instance that is already registered can register again.
+    // Existing instances can still re-register at the limit.
     world.apply(&register("s", "v1", "i0")).unwrap();
 }
 
 #[test]
-fn metadata_of_a_service_is_limited_in_total() {
+fn total_metadata_per_service_is_limited() {
     let spec_with = |id: &str, bytes: usize| {
         let pairs = (0..bytes / 512).map(|key| (format!("{key:02}"), "v".repeat(510)));
         let mut spec = spec("v1", id);
@@ -345,7 +345,7 @@ fn metadata_of_a_service_is_limited_in_total() {
         matches!(rejected, Err(Rejection::Full { .. })),
         "{rejected:?}"
     );
-    // A registered instance can register again, and make room for others.
+    // Existing instances can re-register at the limit, and shrinking their metadata frees space.
     world
         .apply(&register_spec("s", spec_with("i0", 4_096)))
         .unwrap();
@@ -401,7 +401,7 @@ fn history_records_the_identity_behind_a_first_or_reported_route() {
 }
 
 #[test]
-fn reported_route_replaces_one_from_a_first_registration_without_a_trace() {
+fn reported_route_replaces_the_initial_route_and_its_history() {
     let mut world = World::with(&[("v2", 1)]);
     let reported = known(7, 900, &[("v1", 9_000), ("v3", 1_000)]);
     world
@@ -414,18 +414,18 @@ fn reported_route_replaces_one_from_a_first_registration_without_a_trace() {
     let history: Vec<_> = service.history().collect();
     assert_eq!(history.len(), 1);
     assert_eq!(history[0].before, None);
-    // The registry can be restored from a snapshot.
+    // The resulting state must survive a snapshot round trip.
     let restored = Registry::restore(world.registry.snapshot()).unwrap();
     assert_eq!(restored, world.registry);
     let rejected = world.rollback().unwrap_err();
     assert!(
-        rejected.to_string().contains("knows no earlier route"),
+        rejected.to_string().contains("no earlier route to roll back to"),
         "{rejected}"
     );
 }
 
 #[test]
-fn newest_report_of_one_cluster_counts() {
+fn newest_report_from_the_same_cluster_wins() {
     let mut world = World::default();
     let steps = [
         (known(7, 900, &[("v1", 10_000)]), "v1=10000"),
@@ -440,12 +440,12 @@ fn newest_report_of_one_cluster_counts() {
             .unwrap();
         assert_eq!(world.weights("s"), expected, "after {id}");
     }
-    // The groups that only the older report named do not exist any more.
+    // Groups that only appeared in older reports are gone.
     assert_eq!(world.groups("s"), "v2:ACTIVE v3:DARK");
 }
 
 #[test]
-fn reported_route_of_a_first_registration_loses_against_any_older_one() {
+fn reported_initial_route_loses_to_any_older_route() {
     let first_registration = |cluster, millis, group| KnownRoute {
         first_registration_at: Some(Timestamp::from_millis(millis)),
         ..known(cluster, 20, &[(group, 10_000)])
@@ -494,7 +494,7 @@ fn reported_route_never_replaces_an_operators_change() {
 fn reported_route_counts_only_shortly_after_the_first_registration() {
     const MINUTE_MS: i64 = 60_000;
     let mut world = World::with(&[("v1", 1)]);
-    // The clock of a replica may be behind, so one report has an earlier time.
+    // The negative offset simulates a replica whose clock is behind.
     for (revision, (minutes, group)) in (1..).zip([(9, "v2"), (11, "v3"), (-11, "v3")]) {
         let reported = known(7, revision, &[(group, 10_000)]);
         let Command::Register(mut late) = register_with_route("v1", "a", reported) else {
@@ -511,7 +511,7 @@ fn reported_route_counts_only_shortly_after_the_first_registration() {
 }
 
 #[test]
-fn instance_that_restarts_is_not_ready_since_its_first_start() {
+fn not_ready_timestamp_survives_restarts() {
     let mut world = World::default();
     for at in [1, 2].map(Timestamp::from_millis) {
         let Command::Register(mut request) = register("s", "v1", "a") else {

@@ -1,4 +1,4 @@
-//! Revoked identities, and the history of the cluster.
+//! Tests for identity revocation and the cluster history.
 
 use trimtab_registry::command::{Command, Revoke};
 use trimtab_registry::event::Event;
@@ -42,9 +42,9 @@ fn identity_is_revoked_until_it_is_restored() {
 }
 
 #[test]
-fn instances_leave_with_the_identity_that_registered_them() {
+fn revoking_an_identity_removes_its_instances() {
     let mut world = World::with(&[("v1", 2)]);
-    let service_name = |identity: &str, id: &str| {
+    let register_as = |identity: &str, id: &str| {
         let registered_by = Identity::parse(identity).unwrap();
         let spec = InstanceSpec {
             registered_by,
@@ -53,17 +53,17 @@ fn instances_leave_with_the_identity_that_registered_them() {
         register_spec("s", spec)
     };
     world
-        .apply(&service_name("dns:a.corp,b.corp", "a"))
+        .apply(&register_as("dns:a.corp,b.corp", "a"))
         .unwrap();
     let lease = world.lease("s", "a");
-    world.apply(&service_name(CART, "b")).unwrap();
+    world.apply(&register_as(CART, "b")).unwrap();
 
     let outcome = world.apply(&revoke("dns:b.corp", false));
     let (changed, removed) = (true, vec![lease]);
     assert_eq!(outcome, Ok(Outcome::Revoked { changed, removed }));
     assert_eq!(world.status("s", "a"), None);
     assert_eq!(world.status("s", "b"), Some(Status::Ready));
-    let rejected = world.rejected(&service_name("dns:a.corp,b.corp", "a"));
+    let rejected = world.rejected(&register_as("dns:a.corp,b.corp", "a"));
     assert!(matches!(rejected, Rejection::Revoked(_)), "{rejected}");
 }
 
@@ -86,7 +86,7 @@ fn revoked_operator_changes_nothing_and_cannot_restore_itself() {
 }
 
 #[test]
-fn revocation_that_includes_the_own_identity_changes_nothing() {
+fn operator_cannot_revoke_their_own_identity() {
     let mut world = World::default();
     let rejected = world.rejected(&revoke_all(&[CART, "spiffe://trimtab/operator/ann"], false));
     assert!(matches!(rejected, Rejection::OwnIdentity(_)), "{rejected}");
@@ -108,7 +108,7 @@ fn revoked_identities_and_their_history_are_bounded() {
 }
 
 #[test]
-fn thief_cannot_fill_the_list_to_escape_a_revocation() {
+fn attacker_cannot_avoid_revocation_by_filling_the_list() {
     const EVE: &str = "spiffe://trimtab/operator/eve";
     let mut by_eve = change();
     by_eve.author.identity = Identity::parse(EVE).unwrap();
@@ -151,7 +151,7 @@ fn each_change_has_an_event_even_if_its_history_is_full() {
 }
 
 #[test]
-fn ended_services_are_in_the_history_of_the_cluster() {
+fn removed_services_are_recorded_in_cluster_history() {
     let mut world = World::with(&[("v1", 1)]);
     world.apply(&teardown("s", "v1", forced())).unwrap();
     world.add_instances("unused", "v1", 1);

@@ -1,5 +1,5 @@
-//! Rollbacks of a release. They work after later changes, and do not restore a release that was
-//! rolled back.
+//! Tests for rollbacks, which must work after later changes without restoring a rolled-back
+//! release.
 
 use trimtab_registry::history::ChangeKind;
 use trimtab_registry::limits::HISTORY_MAX;
@@ -14,7 +14,7 @@ fn undo_group(name: &str) -> Undo {
     Undo::Group(Some(group(name)))
 }
 
-/// The reason why a rollback is refused, and the commands that the registry suggests.
+/// Extracts why a rollback was blocked and the suggested next steps.
 fn rollback_blocked(rejection: Rejection) -> (RollbackBlocked, Vec<String>) {
     match rejection {
         Rejection::RollbackBlocked { cause, choices } => {
@@ -34,7 +34,7 @@ fn change_policy(world: &mut World, times: usize) {
     }
 }
 
-/// Checks that a rollback changes nothing. Returns its warnings.
+/// Asserts that a rollback is a no-op, and returns its warnings.
 fn unchanged(world: &mut World, undo: Undo) -> String {
     let before = world.weights("s");
     let routed = world.routed(&rollback("s", undo)).unwrap();
@@ -44,7 +44,7 @@ fn unchanged(world: &mut World, undo: Undo) -> String {
 }
 
 #[test]
-fn all_steps_of_a_release_are_taken_back_at_once() {
+fn rollback_undoes_every_step_of_a_deploy() {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     for share in [100, 1_000, 5_000] {
         world.shift(canary("v2", share)).unwrap();
@@ -73,12 +73,12 @@ fn repeated_rollback_of_a_group_does_not_advise_a_rollback_of_the_good_release()
     world.shift(canary("v2", 100)).unwrap();
     world.routed(&rollback("s", undo_group("v2"))).unwrap();
     let message = unchanged(&mut world, undo_group("v2"));
-    assert!(message.contains("no calls of s go to v2"), "{message}");
+    assert!(message.contains("s v2 already receives no traffic"), "{message}");
     assert!(!message.contains(": Rollback"), "{message}");
 }
 
 #[test]
-fn later_changes_do_not_push_out_what_a_rollback_needs() {
+fn rollback_works_after_history_is_truncated() {
     let mut world = World::with(&[("v0", 1), ("v1", 1), ("v2", 1)]);
     world.shift(switch("v1")).unwrap();
     world.shift(canary("v2", 100)).unwrap();
@@ -93,7 +93,7 @@ fn later_changes_do_not_push_out_what_a_rollback_needs() {
         message.contains(&format!("by ops at revision {revision}")),
         "{message}"
     );
-    let next = "To take v1 back (v0 100%): Rollback s v1";
+    let next = "To roll back v1 (leaving v0 100%): Rollback s v1";
     assert!(message.contains(next), "{message}");
     world.routed(&rollback("s", undo_group("v1"))).unwrap();
     assert_eq!(world.weights("s"), "v0=10000");
@@ -108,10 +108,10 @@ fn return_to_an_older_release_is_not_undone() {
     assert!(matches!(cause, RollbackBlocked::Returned { .. }), "{cause}");
     assert_eq!(
         choices,
-        ["To take v1 back (v2 100%, taken back before): ForceRollback s v1"]
+        ["To roll back v1 (leaving v2 100%, previously rolled back): ForceRollback s v1"]
     );
 
-    // While both groups have weight, it is not clear which release is bad.
+    // When both groups have weight, either one could be the bad release.
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.shift(switch("v2")).unwrap();
     world
@@ -121,19 +121,19 @@ fn return_to_an_older_release_is_not_undone() {
     assert_eq!(
         choices,
         [
-            "To take v1 back (v2 100%): ForceRollback s v1",
-            "To take v2 back (v1 100%): Rollback s v2"
+            "To roll back v1 (leaving v2 100%): ForceRollback s v1",
+            "To roll back v2 (leaving v1 100%): Rollback s v2"
         ]
     );
 }
 
 #[test]
-fn second_try_goes_back_to_the_route_before_it() {
-    type TakeBack = fn(&mut World);
-    let by_rollback: TakeBack = |world| {
+fn rolling_back_a_redeploy_restores_the_route_before_it() {
+    type Revert = fn(&mut World);
+    let by_rollback: Revert = |world| {
         world.rollback().unwrap();
     };
-    let by_switch: TakeBack = |world| {
+    let by_switch: Revert = |world| {
         world.shift(switch("v1")).unwrap();
     };
     for roll_back in [by_rollback, by_switch] {
@@ -149,12 +149,13 @@ fn second_try_goes_back_to_the_route_before_it() {
 }
 
 #[test]
-fn release_that_lost_its_weight_to_a_shift_is_back_already() {
+fn rollback_marks_releases_that_already_lost_their_weight() {
     let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
     world
         .shift(weights(&[("v1", 8_000), ("v2", 1_000), ("v3", 1_000)]))
         .unwrap();
-    // While v2 or v3 has weight, a rollback applies to both.
+    // v2 and v3 were deployed together, so a rollback covers both even if only one still has
+    // weight.
     world
         .shift(weights(&[("v1", 9_000), ("v3", 1_000)]))
         .unwrap();
@@ -173,13 +174,13 @@ fn release_that_lost_its_weight_to_a_shift_is_back_already() {
     );
     let message = unchanged(&mut shifted, Undo::Group(None));
     assert!(
-        message.contains("go to v2, v3 since a shift by ops"),
+        message.contains("v2, v3 already receives no traffic, following a shift by ops"),
         "{message}"
     );
 }
 
 #[test]
-fn groups_that_are_gone_leave_their_share_to_the_others() {
+fn rollback_redistributes_the_share_of_removed_groups() {
     let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1), ("v4", 1)]);
     let before = [("v1", 5_000), ("v2", 2_000), ("v3", 3_000)];
     world.shift(weights(&before)).unwrap();
@@ -187,7 +188,7 @@ fn groups_that_are_gone_leave_their_share_to_the_others() {
     world.apply(&teardown("s", "v1", change())).unwrap();
     let routed = world.rollback().unwrap();
     assert_eq!(world.weights("s"), "v2=4000 v3=6000");
-    let message = "group v1 had 50% and is gone: the other groups get its share";
+    let message = "group v1 is gone, so its previous 50% share goes to the other groups";
     assert_eq!(describe_notices(&routed.warnings), message);
 
     world.retry(switch("v4")).unwrap();
@@ -202,7 +203,7 @@ fn groups_that_are_gone_leave_their_share_to_the_others() {
 }
 
 #[test]
-fn route_without_a_ready_instance_is_restored_by_force_alone() {
+fn restoring_a_route_without_ready_instances_requires_force() {
     let mut world = World::with(&[("v1", 2), ("v2", 2), ("v3", 1)]);
     world.shift(switch("v2")).unwrap();
     for id in ["v1-0", "v1-1"] {
@@ -219,36 +220,36 @@ fn route_without_a_ready_instance_is_restored_by_force_alone() {
             matches!(cause, RollbackBlocked::NoneReady { .. }),
             "{cause}"
         );
-        assert_eq!(choices, ["To give v3 all calls: Switch s v3"]);
+        assert_eq!(choices, ["To send all traffic to v3: Switch s v3"]);
     }
     let routed = world.routed(&rollback_all(&["s"], Undo::Group(None), forced()));
     let warnings = routed.unwrap().warnings;
     assert!(
-        warnings[0].text.contains("0 of its 0 instances"),
+        warnings[0].text.contains("0 of 0 instances"),
         "{warnings:?}"
     );
     assert_eq!(world.weights("s"), "v1=10000");
-    // The route is already restored. The warning remains, because no instance is ready.
+    // A second rollback is a no-op, but still warns that no instance is ready.
     let message = unchanged(&mut world, Undo::Group(None));
-    assert!(message.contains("0 of its 0 instances"), "{message}");
+    assert!(message.contains("0 of 0 instances"), "{message}");
 }
 
 #[test]
-fn first_release_cannot_be_taken_back() {
+fn first_release_cannot_be_rolled_back() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     for undo in [Undo::Group(None), Undo::LastChange, undo_group("v1")] {
         let (_, choices) = rollback_blocked(world.rejected(&rollback("s", undo)));
-        assert_eq!(choices, ["To give v2 all calls: Switch s v2"]);
+        assert_eq!(choices, ["To send all traffic to v2: Switch s v2"]);
     }
     let unknown = world.rejected(&rollback("s", undo_group("v9")));
     assert_eq!(
         unknown.to_string(),
-        "service s has no group v9; it has v1, v2"
+        "service s has no group v9 (known groups: v1, v2)"
     );
 }
 
 #[test]
-fn each_step_goes_further_back() {
+fn repeated_undo_walks_back_through_history() {
     let mut world = World::with(&[("v1", 2), ("v2", 2), ("v3", 2)]);
     world.shift(canary("v2", 1_000)).unwrap();
     world.shift(switch("v2")).unwrap();
@@ -262,7 +263,7 @@ fn each_step_goes_further_back() {
 }
 
 #[test]
-fn a_step_after_a_rollback_and_a_shift_goes_back_to_what_was_restored() {
+fn undo_skips_rolled_back_changes() {
     let mut world = World::with(&[("v1", 2), ("v2", 2), ("v3", 2)]);
     world.shift(switch("v2")).unwrap();
     world.rollback().unwrap();
@@ -273,7 +274,7 @@ fn a_step_after_a_rollback_and_a_shift_goes_back_to_what_was_restored() {
 }
 
 #[test]
-fn the_revision_that_is_restored_is_the_one_that_made_the_route() {
+fn restored_revision_points_to_the_original_route() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let first = world.shift(switch("v2")).unwrap();
     let routed = world.rollback().unwrap();
@@ -283,31 +284,31 @@ fn the_revision_that_is_restored_is_the_one_that_made_the_route() {
     assert_eq!(forward.changes[0].restored, Some(first.revision));
     assert_eq!(world.weights("s"), "v2=10000");
 
-    // A rollback to the revision of a rollback restores the same route as that rollback.
+    // If the target revision is itself a rollback, `restored` points to the original route.
     let again = rollback("s", Undo::Since(routed.revision));
     let again = world.routed(&again).unwrap();
     assert_eq!(again.changes[0].restored, Some(Revision(1)));
 }
 
 #[test]
-fn to_the_route_of_today_changes_nothing() {
+fn rollback_to_the_current_route_is_a_no_op() {
     let mut world = World::with(&[("v1", 1)]);
     assert_eq!(unchanged(&mut world, Undo::Since(Revision(1))), "");
 }
 
 #[test]
-fn an_unknown_revision_is_refused() {
+fn unknown_revision_is_rejected() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
     let rejection = world.rejected(&rollback("s", Undo::Since(Revision(2))));
     assert_eq!(
         rejection.to_string(),
-        "revision 2 is not in the history of service s, which holds changes from 1 to 3"
+        "revision 2 is not in the history of s, which contains revisions 1 to 3"
     );
 }
 
 #[test]
-fn a_step_names_the_group_that_was_torn_down() {
+fn undo_reports_why_a_group_is_gone() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
     world.apply(&teardown("s", "v1", change())).unwrap();
@@ -322,7 +323,7 @@ fn a_step_names_the_group_that_was_torn_down() {
     world.apply(&deregister(lease)).unwrap();
     assert_eq!(reason(world.rejected(&step)), GoneReason::Forgotten);
 
-    // A group that registers later under the same name is another group.
+    // Reusing the name creates a new group rather than reviving the old one.
     world.register("s", "v1", "v1-0");
     let back = world.registry.applied().revision();
     assert_eq!(reason(world.rejected(&step)), GoneReason::Replaced(back));
@@ -346,7 +347,7 @@ fn several_services_roll_back_together_or_not_at_all() {
     let both = rollback_all(&["catalog", "cart"], Undo::Group(None), named("back"));
     let rejection = world.rejected(&both);
     assert!(
-        rejection.to_string().contains("service cart"),
+        rejection.to_string().contains("cart has no earlier route"),
         "{rejection}"
     );
     assert_eq!(world.weights("catalog"), "v2=10000");
@@ -365,7 +366,7 @@ fn several_services_roll_back_together_or_not_at_all() {
 }
 
 #[test]
-fn return_to_an_older_release_is_not_undone_if_the_older_one_was_taken_back_before() {
+fn return_to_a_previously_rolled_back_release_is_not_undone() {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.shift(switch("v2")).unwrap();
     world
@@ -386,7 +387,7 @@ fn return_to_an_older_release_is_not_undone_if_the_older_one_was_taken_back_befo
 }
 
 #[test]
-fn step_after_a_rollback_that_kept_a_newer_policy_undoes_the_policy_alone() {
+fn undo_after_a_rollback_reverts_only_the_policy() {
     let mut world = World::with(&[("v1", 2), ("v2", 2), ("v3", 2)]);
     world.shift(switch("v2")).unwrap();
     world.shift(switch("v1")).unwrap();

@@ -1,4 +1,4 @@
-//! Rollouts: start, the moves of the leader, and the requests of operators.
+//! Tests for starting rollouts, and for the leader moves and operator actions that drive them.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use trimtab_registry::timestamp::Timestamp;
 
 use crate::world::*;
 
-/// The request to roll out these groups of these services with the default plan.
+/// Builds a request to roll out each `(service, group)` with the default plan.
 pub(crate) fn start_request(canaries: &[(&str, &str)]) -> StartRollout {
     let canaries = canaries.iter().map(|(service_name, name)| NewCanary {
         service: service(service_name),
@@ -50,7 +50,7 @@ pub(crate) fn update_rollout(action: Action) -> Command {
     Command::UpdateRollout(update_request("s", action, change()))
 }
 
-/// The move that a leader decides for the newest rollout of a service.
+/// Builds a leader's move for the service's latest rollout.
 pub(crate) fn move_request(registry: &Registry, service_name: &str, to: Move) -> MoveRollout {
     let rollout = registry
         .rollouts()
@@ -71,7 +71,7 @@ pub(crate) fn move_request(registry: &Registry, service_name: &str, to: Move) ->
 }
 
 impl World {
-    /// Service "s" with the groups v1, v2 and v3, and a rollout of v2 at its first step.
+    /// Creates service "s" with groups v1, v2 and v3, and starts rolling out v2.
     pub(crate) fn rolling_out() -> Self {
         let mut world = Self::with(&[("v1", 4), ("v2", 4), ("v3", 4)]);
         world.apply(&start(&[("s", "v2")])).unwrap();
@@ -91,7 +91,7 @@ impl World {
         self.apply(&self.move_to(to)).unwrap();
     }
 
-    /// The state of the rollout and the weights of "s", in the format "held: v1=9900 v2=100".
+    /// Formats the rollout state and weights for "s", as in "held: v1=9900 v2=100".
     pub(crate) fn summary(&self) -> String {
         format!("{}: {}", self.rollout().state, self.weights("s"))
     }
@@ -116,14 +116,14 @@ fn each_step_changes_state_and_weights_at_one_revision() {
         assert_eq!(world.rollout().revision, world.route_revision("s"));
         world.apply_move(Move::Advance);
     }
-    assert_eq!(world.summary(), "done: v2=10000");
+    assert_eq!(world.summary(), "completed: v2=10000");
     assert_eq!(world.groups("s"), "v1:STANDBY v2:ACTIVE v3:DARK");
     assert_eq!(world.rollout().checkpoint, vec![1, 2, 3]);
     world.rejected(&world.move_to(Move::RollBack));
 }
 
 #[test]
-fn move_of_another_term_or_from_an_earlier_state_is_refused() {
+fn move_with_a_stale_term_or_revision_is_rejected() {
     let mut world = World::rolling_out();
     let advance = move_request(&world.registry, "s", Move::Advance);
     world.rejected(&Command::MoveRollout(MoveRollout {
@@ -144,7 +144,7 @@ fn move_of_another_term_or_from_an_earlier_state_is_refused() {
     assert_eq!(world.summary(), "rolled back: v1=10000");
 }
 
-/// A canary can have more calls than the first step gives it, so that this step raises the control.
+/// If the canary starts above the first step's share, that step shifts traffic to the control.
 #[test]
 fn first_step_waits_with_a_reason_if_the_control_cannot_take_its_share() {
     let mut world = World::with(&[("v1", 4), ("v2", 4)]);
@@ -164,7 +164,7 @@ fn first_step_waits_with_a_reason_if_the_control_cannot_take_its_share() {
     assert!(
         reason
             .message
-            .starts_with("group v1 of service s is not ready for 99%"),
+            .starts_with("s v1 is not ready for 99%"),
         "{reason:?}"
     );
 
@@ -174,7 +174,7 @@ fn first_step_waits_with_a_reason_if_the_control_cannot_take_its_share() {
 }
 
 #[test]
-fn steps_wait_for_the_capacity_of_the_canary() {
+fn steps_wait_for_canary_capacity() {
     let mut world = World::with(&[("v1", 10), ("v2", 2)]);
     let plan = Plan {
         steps: vec![2_500, 5_000],
@@ -193,7 +193,7 @@ fn steps_wait_for_the_capacity_of_the_canary() {
     world.apply_move(Move::Advance);
     let rejection = world.rejected(&world.move_to(Move::Advance)).to_string();
     assert!(
-        rejection.contains("capacity 800, and needs 900"),
+        rejection.contains("capacity of 800, but needs 900"),
         "{rejection}"
     );
     world.add_instances("s", "v2", 9);
@@ -204,18 +204,18 @@ fn steps_wait_for_the_capacity_of_the_canary() {
 }
 
 #[test]
-fn control_that_shrinks_stops_the_steps_at_a_quarter_until_an_operator_promotes() {
+fn shrunken_control_blocks_steps_above_25_percent_until_promoted() {
     let mut world = World::rolling_out();
     world.remove("s", &["v1-0", "v1-1"]);
     world.apply_move(Move::Advance);
     world.apply_move(Move::Advance);
     let rejection = world.rejected(&world.move_to(Move::Advance)).to_string();
     assert!(
-        rejection.contains("cannot take all calls back"),
+        rejection.contains("could not handle a rollback"),
         "{rejection}"
     );
     world.apply(&update_rollout(Action::PromoteAll)).unwrap();
-    assert_eq!(world.summary(), "done: v2=10000");
+    assert_eq!(world.summary(), "completed: v2=10000");
     let message = &world.rollout().finding.message;
     assert!(message.contains("without a verdict"), "{message}");
 }
@@ -239,13 +239,13 @@ fn second_start_joins_the_same_group_and_replaces_another_only_if_asked() {
     let joined = world.apply(&start(&[("s", "v2")])).unwrap();
     assert!(matches!(joined, Outcome::Rollout { joined: true, rollout, .. } if rollout == first));
     let rejection = world.rejected(&start(&[("s", "v3")])).to_string();
-    assert!(rejection.contains("another live rollout"), "{rejection}");
+    assert!(rejection.contains("another rollout is already in progress"), "{rejection}");
 
     let replacing = |name| StartRollout {
         replace: true,
         ..start_request(&[("s", name)])
     };
-    // v1 would have all calls after the rollback of v2.
+    // Rolling back v2 would give v1 all traffic, leaving nothing to roll out.
     world.rejected(&Command::StartRollout(replacing("v1")));
     world
         .apply(&Command::StartRollout(replacing("v3")))
@@ -258,11 +258,11 @@ fn second_start_joins_the_same_group_and_replaces_another_only_if_asked() {
 }
 
 #[test]
-fn start_joins_a_rollout_that_is_done_only_while_its_group_has_all_calls() {
+fn start_joins_a_completed_rollout_only_while_its_group_has_all_traffic() {
     let mut world = World::rolling_out();
     world.apply(&update_rollout(Action::PromoteAll)).unwrap();
     world.apply(&start(&[("s", "v2")])).unwrap();
-    assert_eq!(world.summary(), "done: v2=10000");
+    assert_eq!(world.summary(), "completed: v2=10000");
     world.shift(switch("v3")).unwrap();
     world.rejected(&update_rollout(Action::Abort));
 
@@ -304,14 +304,14 @@ fn repeated_requests_start_and_promote_once() {
     assert_eq!(world.summary(), "progressing: v1=9500 v2=500");
     world.rollback().unwrap();
     let Outcome::Rollout { routed, .. } = world.apply(&start).unwrap() else {
-        panic!("not the outcome of a rollout");
+        panic!("expected a rollout outcome");
     };
     assert_eq!(routed.effect, Effect::Replayed);
     assert_eq!(world.summary(), "rolled back: v1=10000");
 }
 
 #[test]
-fn result_of_a_check_resumes_only_the_pause_for_that_check() {
+fn check_result_only_resumes_its_own_pause() {
     let mut world = World::rolling_out();
     let checked = |step| {
         Command::UpdateRollout(UpdateRollout {
@@ -334,7 +334,7 @@ fn result_of_a_check_resumes_only_the_pause_for_that_check() {
 }
 
 #[test]
-fn invalid_plans_are_refused() {
+fn invalid_plans_are_rejected() {
     let with_steps = |steps: &[u32]| Plan {
         steps: steps.to_vec(),
         ..Plan::default()
@@ -344,8 +344,8 @@ fn invalid_plans_are_refused() {
         (with_steps(&[]), "1 to 20 steps"),
         (with_steps(&[0, 500]), "above 0%"),
         (with_steps(&[500, 10_000]), "below 100%"),
-        (with_steps(&[500, 500]), "must rise"),
-        (with_steps(&[6_000, 9_000]), "at most 50%"),
+        (with_steps(&[500, 500]), "strictly increasing"),
+        (with_steps(&[6_000, 9_000]), "at or below 50%"),
         (
             Plan {
                 pause_at: vec![700],
@@ -358,7 +358,7 @@ fn invalid_plans_are_refused() {
                 bake_seconds: 0,
                 ..Plan::default()
             },
-            "1 s to 24 h",
+            "between 1 s and 24 h",
         ),
     ] {
         let request = StartRollout {
@@ -371,7 +371,7 @@ fn invalid_plans_are_refused() {
 }
 
 #[test]
-fn registry_has_at_most_1000_live_rollouts_and_10_ended_ones_for_a_service() {
+fn live_and_finished_rollouts_are_bounded() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let retry = Command::StartRollout(StartRollout {
         change: retried(),

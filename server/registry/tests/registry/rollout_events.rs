@@ -1,4 +1,4 @@
-//! What other commands do to a rollout, and what a rollout forbids.
+//! Tests for how rollouts interact with other commands.
 
 use trimtab_registry::command::{Change, Command, StartRollout, UpdateRollout};
 use trimtab_registry::limits::{ANALYZED_ROLLOUTS_MAX, GROUPS_MAX};
@@ -16,7 +16,8 @@ fn abort_v2() -> Command {
     })
 }
 
-/// A rollout of v2 in each state in which it can be rolled back. v1 has replaced v0 before.
+/// Returns a v2 rollout in each state that allows a rollback. v1 is the control, and v0 is on
+/// standby.
 fn in_each_state() -> Vec<World> {
     let moves: [&[Move]; 5] = [
         &[],
@@ -53,7 +54,7 @@ fn in_each_state() -> Vec<World> {
     worlds
 }
 
-/// A rollout of v2 in the services "s" and "t".
+/// Starts a single rollout of v2 across services "s" and "t".
 fn two_services() -> World {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.register("t", "v1", "t-a");
@@ -79,7 +80,7 @@ fn rollback_and_abort_work_in_each_state() {
 }
 
 #[test]
-fn rollback_is_not_refused_because_a_job_resumed_the_rollout_meanwhile() {
+fn concurrent_resume_does_not_supersede_a_rollback() {
     let mut world = World::rolling_out();
     let started = Some(world.registry.applied().revision());
     world.apply(&update_rollout(Action::Resume)).unwrap();
@@ -108,10 +109,10 @@ fn abort_says_that_a_replaced_canary_stays_a_standby_group() {
     world.add_instances("s", "v3", 4);
     world.shift(switch("v3")).unwrap();
     let Ok(Outcome::Rollout { routed, .. }) = world.apply(&abort_v2()) else {
-        panic!("the abort was refused");
+        panic!("the abort was rejected");
     };
     let warnings = describe_notices(&routed.warnings);
-    assert!(warnings.contains("stays a standby group"), "{warnings}");
+    assert!(warnings.contains("remains on standby"), "{warnings}");
     assert_eq!(world.groups("s"), "v1:STANDBY v2:STANDBY v3:ACTIVE");
     assert_eq!(world.groups("t"), "v1:ACTIVE v2:ROLLED_BACK");
 }
@@ -121,14 +122,14 @@ fn rollback_of_the_last_step_takes_the_rollout_over() {
     let mut world = World::rolling_out();
     world.apply_move(Move::Advance);
     let warnings = describe_notices(&world.step_back().unwrap().warnings);
-    assert!(warnings.contains("is not judged any more"), "{warnings}");
+    assert!(warnings.contains("is no longer being analyzed"), "{warnings}");
     assert_eq!(world.summary(), "taken over: v1=9900 v2=100");
     world.apply(&abort_v2()).unwrap();
     assert_eq!(world.summary(), "rolled back: v1=10000");
 }
 
 #[test]
-fn other_shifts_and_teardowns_are_refused_also_with_force_but_a_policy_passes() {
+fn rollout_blocks_forced_shifts_and_teardowns_but_allows_policy_changes() {
     let mut world = World::rolling_out();
     let targets = [
         switch("v2"),
@@ -178,19 +179,19 @@ fn services_of_one_rollout_move_and_roll_back_together() {
 }
 
 #[test]
-fn rollback_of_one_service_wins_although_another_has_no_way_back() {
+fn one_service_can_roll_back_even_if_another_cannot() {
     let mut world = two_services();
     world.remove("t", &["t-a"]);
     let warnings = describe_notices(&world.rollback().unwrap().warnings);
     assert!(
-        warnings.contains("v2 of service t keeps 1% of the calls"),
+        warnings.contains("t v2 still receives 1% of traffic"),
         "{warnings}"
     );
     assert_eq!(world.summary(), "taken over: v1=10000");
 }
 
 #[test]
-fn teardown_after_the_end_is_cancelled_when_the_control_gets_calls_again() {
+fn scheduled_teardown_is_canceled_when_the_control_regains_traffic() {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     let plan = Plan {
         teardown_after_seconds: Some(60),
@@ -282,14 +283,14 @@ fn restore_from_a_backup_pauses_live_rollouts() {
 }
 
 #[test]
-fn rollback_that_names_the_control_gives_the_canary_no_calls_without_force() {
+fn rolling_back_the_control_onto_the_canary_requires_force() {
     let mut world = World::with(&[("v0", 1), ("v1", 1), ("v2", 1)]);
     world.shift(switch("v1")).unwrap();
     world.apply(&teardown("s", "v0", change())).unwrap();
     world.apply(&start(&[("s", "v2")])).unwrap();
     let undo = || Undo::Group(Some(group("v1")));
     let rejection = world.rejected(&rollback("s", undo())).to_string();
-    assert!(rejection.contains("v2 is a newer release"), "{rejection}");
+    assert!(rejection.contains("v2, which is a newer release"), "{rejection}");
     world
         .apply(&rollback_all(&["s"], undo(), forced()))
         .unwrap();
@@ -297,18 +298,18 @@ fn rollback_that_names_the_control_gives_the_canary_no_calls_without_force() {
 }
 
 #[test]
-fn rollback_of_one_service_after_the_end_names_the_others() {
+fn rolling_back_one_service_after_completion_warns_about_the_others() {
     let mut world = two_services();
     world.apply(&update_rollout(Action::PromoteAll)).unwrap();
     let warnings = describe_notices(&world.rollback().unwrap().warnings);
     assert!(warnings.contains("Rollback t v2"), "{warnings}");
     world.apply(&abort_v2()).unwrap();
     assert_eq!(world.weights("t"), "v1=10000");
-    assert_eq!(world.rollout().share(), 10_000, "the share that it reached");
+    assert_eq!(world.rollout().share(), 10_000, "should record the share it reached");
 }
 
 #[test]
-fn replace_starts_the_same_group_again_only_with_another_plan() {
+fn replace_restarts_the_same_group_only_if_the_plan_differs() {
     let mut world = World::rolling_out();
     world.apply_move(Move::Advance);
     let mut request = StartRollout {

@@ -1,4 +1,4 @@
-//! What a rollout records for its leader: restarts, notifications, and whether it can step back.
+//! Tests for the restarts, notifications and step-back state that a rollout records.
 
 use trimtab_registry::command::{
     Change, Command, ConfirmNotification, ExpireLeases, Rollback, RollbackTarget, SyncedInstance,
@@ -27,7 +27,7 @@ impl World {
 }
 
 #[test]
-fn suspect_instance_has_ended_unless_it_drained_or_returns() {
+fn suspect_instance_counts_as_a_restart_unless_draining_or_revived() {
     let mut world = World::rolling_out();
     let (at, revision) = (world.rollout().started_at, world.rollout().revision);
     let leases = ["v2-0", "v2-1", "v2-2", "v3-0"].map(|id| world.lease("s", id));
@@ -51,7 +51,7 @@ fn suspect_instance_has_ended_unless_it_drained_or_returns() {
 }
 
 #[test]
-fn each_exit_of_a_pod_during_the_rollout_counts_once() {
+fn each_pod_exit_during_the_rollout_counts_once() {
     let mut world = World::default();
     let pods = |last_exit| {
         set(
@@ -144,7 +144,7 @@ fn step_back_leads_to_the_first_step_and_is_undone_in_one_move() {
 }
 
 #[test]
-fn no_step_back_follows_a_decision_of_an_operator() {
+fn operator_decision_prevents_stepping_back() {
     let mut world = World::rolling_out();
     world.apply(&update_rollout(Action::PromoteAll)).unwrap();
     world.rejected(&world.move_to(Move::StepBack));

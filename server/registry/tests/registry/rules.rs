@@ -1,4 +1,4 @@
-//! Rules: their validation, their guards, and that they end with their group. The order of buckets.
+//! Tests for routing rules (validation, guards and cleanup) and bucket order.
 
 use trimtab_registry::command::{Change, Command, KnownRoute, ServiceShift, Target};
 use trimtab_registry::history::ChangeKind;
@@ -12,7 +12,7 @@ use crate::registration::{known, register_with_route};
 use crate::rollout::update_rollout;
 use crate::world::*;
 
-/// One rule for each group: the header `x-GROUP` selects it.
+/// Returns one rule per group, matching the `x-GROUP` header.
 pub(crate) fn rules_to(groups: &[&str]) -> Rules {
     let rule = |name: &&str| Rule {
         condition: Condition::Header(format!("x-{name}"), ValueMatch::Present),
@@ -22,7 +22,7 @@ pub(crate) fn rules_to(groups: &[&str]) -> Rules {
     Rules::new(groups.iter().map(rule).collect()).unwrap()
 }
 
-/// Rules with each kind of condition.
+/// Returns rules that cover every kind of condition.
 pub(crate) fn all_rule_kinds() -> Rules {
     let conditions = [
         Condition::Header("x-tester".into(), ValueMatch::Exact("alice".into())),
@@ -54,21 +54,21 @@ fn roll_back(name: &str) -> Command {
 }
 
 impl World {
-    /// Service "s" with the groups v1, v2 and v3, and a rule to each of `groups`.
+    /// Creates service "s" with groups v1, v2 and v3, and a rule for each of `groups`.
     fn with_rules(groups: &[&str]) -> Self {
         let mut world = Self::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
         world.apply(&set_rules("s", groups, change())).unwrap();
         world
     }
 
-    /// The groups of the rules, in the format "v2 v3".
+    /// Formats the groups that rules target, as in "v2 v3".
     fn rules(&self) -> String {
         let view = self.registry.view(&service("s")).unwrap();
         let groups = view.route.rules.groups().map(ToString::to_string);
         groups.collect::<Vec<_>>().join(" ")
     }
 
-    /// The buckets, in the format "v2=0..2000 v1=2000..10000".
+    /// Formats the bucket ranges, as in "v2=0..2000 v1=2000..10000".
     fn buckets(&self) -> String {
         let view = self.registry.view(&service("s")).unwrap();
         let buckets = view.route.buckets();
@@ -78,26 +78,26 @@ impl World {
 }
 
 #[test]
-fn condition_that_clients_would_not_match_alike_is_refused() {
+fn non_portable_conditions_are_rejected() {
     let header = |name: &str| Condition::Header(name.into(), ValueMatch::Present);
     let value = |text: &str| Condition::Header("x".into(), ValueMatch::Exact(text.into()));
     let cookie = |text: &str| Condition::Cookie("c".into(), ValueMatch::Prefix(text.into()));
     for (condition, message) in [
         (header(""), "a name of 1 to 64"),
         (header(":path"), "a name of 1 to 64"),
-        (header("X-Tester"), "lower case"),
-        (header("x-trace-bin"), "all clients can match"),
-        (header("grpc-timeout"), "all clients can match"),
-        (header("upgrade"), "all clients can match"),
+        (header("X-Tester"), "lowercase name"),
+        (header("x-trace-bin"), "reserved header"),
+        (header("grpc-timeout"), "reserved header"),
+        (header("upgrade"), "reserved header"),
         (value(""), "1 to 256 printable"),
         (value("a\n"), "1 to 256 printable"),
         (value("ä"), "1 to 256 printable"),
         (value(&"a".repeat(257)), "1 to 256 printable"),
-        (value("a "), "at either end"),
-        (value("a*"), "does not end with '*'"),
-        (cookie("a;b"), "without ';'"),
+        (value("a "), "leading or trailing spaces"),
+        (value("a*"), "must not end with '*'"),
+        (cookie("a;b"), "must not contain ';'"),
         (Condition::PathPrefix("beta".into()), "must start with /"),
-        (Condition::PathPrefix("/a?b".into()), "without '?'"),
+        (Condition::PathPrefix("/a?b".into()), "must not contain '?'"),
     ] {
         let rejected = Rules::new(vec![with_fallback(condition)]).unwrap_err();
         assert!(rejected.to_string().contains(message), "{rejected}");
@@ -109,7 +109,7 @@ fn condition_that_clients_would_not_match_alike_is_refused() {
 }
 
 #[test]
-fn rules_are_a_change_of_the_route_and_stay_while_the_weights_change() {
+fn rules_are_part_of_the_route_and_survive_weight_changes() {
     let mut world = World::with_rules(&["v3"]);
     let repeated = world.routed(&set_rules("s", &["v3"], change())).unwrap();
     assert_eq!(repeated.effect, Effect::Unchanged);
@@ -168,7 +168,7 @@ fn rollback_removes_the_rules_of_a_group_with_or_without_weight() {
 }
 
 #[test]
-fn rollback_without_a_group_does_not_take_back_the_release_before_a_tested_one() {
+fn rollback_is_ambiguous_when_a_rule_targets_a_dark_group() {
     let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
     world.shift(switch("v2")).unwrap();
     world.apply(&set_rules("s", &["v3"], change())).unwrap();
@@ -191,9 +191,9 @@ fn restored_route_has_no_rule_to_a_group_that_was_rolled_back_or_torn_down() {
         assert_eq!(world.rules(), "v3");
         assert!(world.route_revision("s") > with_both);
         let routed = world.routed(&rollback("s", Undo::Since(with_both)));
-        assert!(routed.unwrap().warnings[0].text.contains("does not return"));
+        assert!(routed.unwrap().warnings[0].text.contains("was not restored"));
         assert_eq!(world.rules(), "v3");
-        // The next change that can be undone is the rule to v3.
+        // The only change left to undo is the one that added the v3 rule.
         world.step_back().unwrap();
         assert_eq!(world.rules(), "");
     }
@@ -221,7 +221,7 @@ fn rules_change_during_a_rollout_and_end_with_its_canary() {
 }
 
 #[test]
-fn reported_route_brings_its_rules_and_its_order_of_buckets() {
+fn reported_route_restores_rules_and_bucket_order() {
     let reported = KnownRoute {
         rules: rules_to(&["v3"]),
         bucket_order: vec![group("v2"), group("v9"), group("v1")],

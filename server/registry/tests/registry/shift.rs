@@ -1,4 +1,4 @@
-//! Shifts: the resulting weights, and the reasons for a refusal.
+//! Tests for traffic shifts: the resulting weights and the guards that reject them.
 
 use trimtab_registry::command::Change;
 use trimtab_registry::event::Event;
@@ -16,12 +16,12 @@ use crate::world::*;
 fn too_few(rejection: Rejection) -> TooFewReady {
     match rejection {
         Rejection::TooFewReady(numbers) => *numbers,
-        other => panic!("not a refusal for too few ready instances: {other}"),
+        other => panic!("expected TooFewReady, got: {other}"),
     }
 }
 
 #[test]
-fn an_even_canary_of_1_of_101_is_99_basis_points() {
+fn even_canary_of_1_of_101_is_99_basis_points() {
     let mut world = World::with(&[("v41", 100), ("v42", 1)]);
     let routed = world.shift(even("v42")).unwrap();
     assert_eq!(world.weights("s"), "v41=9901 v42=99");
@@ -30,7 +30,7 @@ fn an_even_canary_of_1_of_101_is_99_basis_points() {
 }
 
 #[test]
-fn an_even_canary_counts_ready_capacity() {
+fn even_canary_counts_ready_capacity() {
     let mut world = World::with(&[("v1", 57)]);
     let mut large = spec("v2", "large");
     large.capacity = capacity(300);
@@ -43,16 +43,15 @@ fn an_even_canary_counts_ready_capacity() {
 }
 
 #[test]
-fn an_even_canary_is_not_refused_for_rounding() {
-    // 1 of 202 is 49.5 basis points. This is rounded up to 50, which is more than the group's part
-    // of the capacity.
+fn even_canary_is_not_rejected_for_rounding() {
+    // 1 of 202 is 49.5 basis points, which rounds up to slightly more than v2's share of capacity.
     let mut world = World::with(&[("v1", 201), ("v2", 1)]);
     world.shift(even("v2")).unwrap();
     assert_eq!(world.weights("s"), "v1=9950 v2=50");
 }
 
 #[test]
-fn a_canary_leaves_the_others_their_proportions() {
+fn canary_preserves_the_proportions_of_other_groups() {
     let mut world = World::with(&[("v1", 30), ("v2", 30), ("v3", 30)]);
     world
         .shift(weights(&[("v1", 7_500), ("v2", 2_500)]))
@@ -86,7 +85,7 @@ fn rounding_gives_the_rest_to_the_largest_remainder() {
 }
 
 #[test]
-fn a_canary_needs_others() {
+fn canary_requires_another_active_group() {
     let mut world = World::with(&[("v1", 2)]);
     for target in [even("v1"), canary("v1", 500)] {
         assert!(world.shift(target).unwrap().changes.is_empty());
@@ -104,7 +103,7 @@ fn a_canary_needs_others() {
 }
 
 #[test]
-fn a_switch_moves_everything_at_one_revision() {
+fn switch_moves_everything_at_one_revision() {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     let routed = world.shift(switch("v2")).unwrap();
     assert_eq!(world.weights("s"), "v2=10000");
@@ -130,7 +129,7 @@ fn a_switch_moves_everything_at_one_revision() {
 }
 
 #[test]
-fn shift_to_the_present_route_changes_nothing() {
+fn shift_to_the_current_route_is_a_no_op() {
     let mut world = World::with(&[("v1", 1)]);
     let routed = world.shift(switch("v1")).unwrap();
     assert_eq!(routed.effect, Effect::Unchanged);
@@ -144,7 +143,7 @@ fn shift_to_the_present_route_changes_nothing() {
     });
     let routed = world.routed(&shift(vec![policy], change())).unwrap();
     assert_eq!(routed.effect, Effect::Changed);
-    // Another shift keeps the policy.
+    // Later shifts preserve the policy.
     world.add_instances("s", "v2", 1);
     world.shift(switch("v2")).unwrap();
     let view = world.registry.view(&service("s")).unwrap();
@@ -152,13 +151,14 @@ fn shift_to_the_present_route_changes_nothing() {
 }
 
 #[test]
-fn a_switch_needs_as_much_ready_capacity_as_carries_the_traffic() {
+fn switch_requires_the_current_serving_capacity() {
     let mut world = World::with(&[("v1", 5), ("v2", 4)]);
     let command = shift(vec![to("s", switch("v2"))], change());
     let rejection = world.rejected(&command);
     assert_eq!(
         rejection.to_string(),
-        "group v2 of service s is not ready for 100% of the calls: 4 of its 4 instances are ready, with capacity 400, and it needs capacity 500 (capacity 500 gets the calls now). Start more instances"
+        "s v2 is not ready for 100% of traffic: 4 of 4 instances are ready (capacity 400), but \
+         it needs capacity 500 (the current serving capacity is 500). Start more instances"
     );
     let numbers = too_few(rejection);
     assert_eq!((numbers.ready, numbers.ready_capacity), (4, 400));
@@ -176,7 +176,7 @@ fn a_switch_needs_as_much_ready_capacity_as_carries_the_traffic() {
 }
 
 #[test]
-fn a_shift_needs_capacity_in_proportion_to_the_new_weight() {
+fn shift_needs_capacity_in_proportion_to_the_new_weight() {
     let mut world = World::with(&[("v1", 10), ("v2", 2)]);
     world
         .shift(weights(&[("v1", 8_000), ("v2", 2_000)]))
@@ -186,14 +186,14 @@ fn a_shift_needs_capacity_in_proportion_to_the_new_weight() {
         change(),
     );
     assert_eq!(too_few(world.rejected(&more)).ready_capacity, 200);
-    // A group that loses weight needs no more capacity.
+    // Lowering a group's weight doesn't require it to add capacity.
     world
         .shift(weights(&[("v1", 9_000), ("v2", 1_000)]))
         .unwrap();
 }
 
 #[test]
-fn two_full_groups_do_not_double_what_is_needed() {
+fn even_split_does_not_double_the_required_capacity() {
     let mut world = World::with(&[("v1", 10), ("v2", 10)]);
     world
         .shift(weights(&[("v1", 5_000), ("v2", 5_000)]))
@@ -203,7 +203,7 @@ fn two_full_groups_do_not_double_what_is_needed() {
 }
 
 #[test]
-fn nothing_ready_is_refused_even_when_nothing_carries() {
+fn switch_requires_a_ready_instance_even_during_an_outage() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let leases = vec![world.lease("s", "v1-0"), world.lease("s", "v2-0")];
     world.apply(&suspect(leases)).unwrap();
@@ -215,7 +215,7 @@ fn nothing_ready_is_refused_even_when_nothing_carries() {
 }
 
 #[test]
-fn min_ready_counts_instances_instead() {
+fn min_ready_checks_instance_count_instead_of_capacity() {
     let mut world = World::with(&[("v1", 9), ("v2", 2)]);
     let with = |min_ready| {
         let mut request = to("s", switch("v2"));
@@ -229,7 +229,7 @@ fn min_ready_counts_instances_instead() {
     );
     world.apply(&with(2)).unwrap();
 
-    // 0 counts as 1: a group without ready instances cannot serve.
+    // A `min_ready` of 0 is treated as 1, since a group needs a ready instance to serve traffic.
     let lease = world.lease("s", "v1-0");
     world.add_instances("s", "v3", 1);
     let v3 = world.lease("s", "v3-0");
@@ -241,7 +241,7 @@ fn min_ready_counts_instances_instead() {
 }
 
 #[test]
-fn force_overrules_the_guard_and_says_so() {
+fn force_overrides_the_guard_with_a_warning() {
     let mut world = World::with(&[("v1", 5), ("v2", 1)]);
     let command = shift(vec![to("s", switch("v2"))], forced());
     let routed = world.routed(&command).unwrap();
@@ -254,7 +254,7 @@ fn force_overrules_the_guard_and_says_so() {
 }
 
 #[test]
-fn a_share_that_stays_on_nothing_ready_is_a_warning() {
+fn shift_warns_about_unchanged_weight_without_ready_instances() {
     let mut world = World::with(&[("v1", 4), ("v2", 4), ("v3", 4)]);
     world
         .shift(weights(&[("v1", 5_000), ("v2", 5_000)]))
@@ -270,12 +270,12 @@ fn a_share_that_stays_on_nothing_ready_is_a_warning() {
     assert!(
         routed.warnings[0]
             .text
-            .starts_with("group v1 of service s is not ready for 50%")
+            .starts_with("s v1 is not ready for 50%")
     );
 }
 
 #[test]
-fn unknown_services_and_groups_are_named() {
+fn unknown_services_and_groups_are_rejected() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let rejection = world.rejected(&shift(vec![to("other", switch("v1"))], change()));
     assert_eq!(rejection.to_string(), "service other is not registered");
@@ -287,7 +287,7 @@ fn unknown_services_and_groups_are_named() {
         let rejection = world.rejected(&shift(vec![to("s", target)], forced()));
         assert_eq!(
             rejection.to_string(),
-            "service s has no group v9; it has v1, v2"
+            "service s has no group v9 (known groups: v1, v2)"
         );
         assert!(matches!(
             rejection,
@@ -297,7 +297,7 @@ fn unknown_services_and_groups_are_named() {
 }
 
 #[test]
-fn a_group_being_torn_down_gets_no_weight() {
+fn group_being_torn_down_gets_no_weight() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.apply(&teardown("s", "v2", change())).unwrap();
     let rejection = world.rejected(&shift(vec![to("s", switch("v2"))], forced()));
@@ -305,7 +305,7 @@ fn a_group_being_torn_down_gets_no_weight() {
 }
 
 #[test]
-fn compare_and_set_is_against_the_route() {
+fn compare_and_set_uses_the_route_revision() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let expecting = |revision| {
         let mut request = to("s", switch("v2"));
@@ -347,7 +347,7 @@ fn several_services_shift_at_one_revision_or_not_at_all() {
 }
 
 #[test]
-fn a_change_names_each_service_once() {
+fn shift_requires_1_to_64_distinct_services() {
     let mut world = World::with(&[("v1", 1)]);
     let twice = vec![to("s", switch("v1")), to("s", switch("v1"))];
     let rejection = world.rejected(&shift(twice, change()));
@@ -361,7 +361,7 @@ fn a_change_names_each_service_once() {
 }
 
 #[test]
-fn a_repeated_request_answers_as_the_first_did() {
+fn retry_returns_the_original_response() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let command = shift(vec![to("s", switch("v2"))], named("deploy-1"));
     let first = world.routed(&command).unwrap();
@@ -388,7 +388,7 @@ fn a_repeated_request_answers_as_the_first_did() {
 }
 
 #[test]
-fn a_dry_run_changes_nothing_and_shows_everything() {
+fn dry_run_previews_the_change_without_applying_it() {
     let world = World::with(&[("v1", 1), ("v2", 1)]);
     let command = shift(vec![to("s", switch("v2"))], change());
     let Ok(Outcome::Shifted(planned)) = world.registry.plan(&command) else {
@@ -397,7 +397,7 @@ fn a_dry_run_changes_nothing_and_shows_everything() {
     assert_eq!(
         planned.revision,
         Revision(1),
-        "the revision of the current route"
+        "should report the current route's revision"
     );
     assert_eq!(planned.changes[0].revision, Revision(0));
     assert_eq!(

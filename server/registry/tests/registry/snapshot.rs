@@ -1,5 +1,4 @@
-//! A snapshot contains the whole registry, and does not change with it. An inconsistent snapshot is
-//! refused.
+//! Tests that snapshots are complete and immutable, and that inconsistent ones are rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +11,7 @@ use trimtab_registry::state::Registry;
 
 use crate::world::*;
 
-/// A registry with data of every kind.
+/// Returns a registry that contains every kind of state.
 pub(crate) fn full_world() -> World {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.shift(canary("v2", 1_000)).unwrap();
@@ -60,21 +59,21 @@ fn empty_registry_is_restored() {
     assert_eq!(decode(&encode(&Registry::new())), Some(Registry::new()));
 }
 
-/// Instances with equal attributes share one copy of them in memory. Otherwise, 100,000 instances
-/// need 100,000 copies.
+/// Identical attributes are stored once in memory, so that 100,000 instances don't need 100,000
+/// copies.
 #[test]
 fn instances_share_their_attributes() {
     let world = full_world();
     let restored = decode(&encode(&world.registry)).unwrap();
     for registry in [&world.registry, &restored] {
         let service = registry.service(&service("s")).unwrap();
-        let mut message = BTreeMap::new();
+        let mut copies = BTreeMap::new();
         for instance in service.instances() {
             let alike = (instance.group(), instance.zone(), instance.metadata());
             let kept = std::ptr::from_ref(instance.group());
-            assert_eq!(*message.entry(alike).or_insert(kept), kept);
+            assert_eq!(*copies.entry(alike).or_insert(kept), kept);
         }
-        assert!(message.len() < service.instances().len());
+        assert!(copies.len() < service.instances().len());
     }
 }
 
@@ -86,7 +85,7 @@ fn with_metadata(id: &str, pairs: BTreeMap<String, String>) -> InstanceSpec {
 }
 
 #[test]
-fn instances_with_a_value_of_their_own_share_the_other_attributes() {
+fn instances_with_unique_metadata_share_their_other_attributes() {
     let mut world = World::with(&[]);
     let image = "x".repeat(500);
     for number in 0..100 {
@@ -100,13 +99,14 @@ fn instances_with_a_value_of_their_own_share_the_other_attributes() {
     for registry in [&world.registry, &decode(&bytes).unwrap()] {
         let instances = registry.service(&service("s")).unwrap().instances();
         let copies = instances.map(|instance| std::ptr::from_ref(instance.group()));
-        // The first instance shares nothing: it has no other one to compare with.
+        // The first instance keeps its own copy, because there was nothing to share with when it
+        // registered.
         assert_eq!(copies.collect::<BTreeSet<_>>().len(), 2);
     }
 }
 
 proptest! {
-    /// Few keys and values, so that instances have all kinds of overlaps.
+    /// Uses only a few keys and values, so that instances' metadata overlaps in many ways.
     #[test]
     fn each_instance_keeps_exactly_its_metadata(
         registered in vec(("i[0-5]", btree_map("[a-d]", "x{0,2}", 0..4)), 1..30),
@@ -141,10 +141,10 @@ fn snapshot_does_not_change_with_the_registry() {
     assert_ne!(encode(&world.registry.snapshot()), before);
 }
 
-/// Checksums of the storage may not detect all damage. After a change of one bit, a snapshot is
-/// refused, or it is another valid snapshot.
+/// Storage checksums may miss some corruption, so a snapshot with a flipped bit must either be
+/// rejected or decode to a valid registry.
 #[test]
-fn contradictions_are_refused() {
+fn corrupted_snapshot_is_rejected_or_still_valid() {
     let good = encode(&full_world().registry);
     let mut rejected = 0;
     for at in 0..good.len() {
@@ -160,13 +160,13 @@ fn contradictions_are_refused() {
 }
 
 #[test]
-fn revision_after_the_snapshot_is_refused() {
+fn revision_after_the_snapshot_is_rejected() {
     let world = full_world();
     let mut early = encode(&world.registry);
-    // The index is the first field of the first message. Here it has one byte.
+    // The applied index is the first field of the first message, and fits in one byte here.
     assert_eq!(u64::from(early[3]), world.registry.applied().index);
     early[3] -= 1;
     let snapshot = Snapshot::decode(early.into()).unwrap();
     let error = Registry::restore(snapshot).unwrap_err().to_string();
-    assert!(error.contains("something of revision"), "{error}");
+    assert!(error.contains("refers to future revision"), "{error}");
 }

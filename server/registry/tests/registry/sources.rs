@@ -1,4 +1,4 @@
-//! Instances of sources: complete sets, namespaces, teardown and recovery.
+//! Tests for instances synced from a source: diffing, namespaces, teardown and recovery.
 
 use trimtab_registry::command::{
     Adjustment, AllowSource, Change, Command, KnownRoute, KnownService, RemoveSource,
@@ -81,7 +81,7 @@ pub(crate) fn remove_source(source: &str, change: Change) -> Command {
     })
 }
 
-/// What a source knows of a lost cluster in which v2 had all calls.
+/// Returns the state that a source reports after the registry loses its data, with v2 at 100%.
 pub(crate) fn lost() -> KnownService {
     KnownService {
         route: KnownRoute {
@@ -94,7 +94,7 @@ pub(crate) fn lost() -> KnownService {
 }
 
 impl World {
-    /// Sends a complete set. Returns whether it changed anything, and the ids that were refused.
+    /// Syncs a full instance set, and returns whether anything changed and which IDs were rejected.
     pub(crate) fn send(&mut self, complete: SyncInstances) -> (bool, Vec<String>) {
         let (mut any_changed, mut all_rejected) = (false, Vec::new());
         for part in self.registry.difference(complete) {
@@ -104,7 +104,7 @@ impl World {
                 changed, rejected, ..
             }) = self.apply(&command)
             else {
-                panic!("another outcome");
+                panic!("unexpected outcome");
             };
             any_changed |= changed;
             all_rejected.extend(rejected.iter().map(|(id, _)| id.to_string()));
@@ -112,7 +112,7 @@ impl World {
         (any_changed, all_rejected)
     }
 
-    /// Sends a complete set of source "a" for service "s". Returns the ids that were refused.
+    /// Syncs `pods` from source "a" to service "s", and returns the rejected IDs.
     fn sync(&mut self, pods: Vec<SyncedInstance>) -> Vec<String> {
         self.send(set("a", "s", pods)).1
     }
@@ -148,7 +148,7 @@ fn only_the_difference_is_written_and_an_equal_set_changes_nothing() {
 }
 
 #[test]
-fn set_that_needs_several_commands_decides_as_one() {
+fn large_sync_is_split_but_treated_as_one_set() {
     let metadata = Metadata::new([("key".to_owned(), "x".repeat(500))].into()).unwrap();
     let large = |number: usize| SyncedInstance {
         metadata: metadata.clone(),
@@ -191,7 +191,7 @@ fn existing_service_takes_instances_of_a_namespace_only_while_it_is_allowed() {
 }
 
 #[test]
-fn sources_and_leases_cannot_change_the_instances_of_each_other() {
+fn sources_and_leases_cannot_modify_each_others_instances() {
     let mut world = World::with(&[("v1", 1)]);
     for namespace in ["a/shop", "b/shop"] {
         world
@@ -217,7 +217,7 @@ fn sources_and_leases_cannot_change_the_instances_of_each_other() {
 }
 
 #[test]
-fn set_of_an_earlier_leader_is_refused() {
+fn sync_from_an_earlier_term_is_rejected() {
     let mut late = set("a", "s", vec![ready("v1", "a")]);
     late.term -= 1;
     let rejected = World::default().rejected(&Command::SyncInstances(late));
@@ -237,7 +237,7 @@ fn torn_down_group_drains_until_its_last_instance_is_gone() {
     else {
         panic!("{outcome:?}");
     };
-    assert!(warnings[0].text.ends_with("Delete deployment/v1 in a/shop"));
+    assert!(warnings[0].text.ends_with("until you delete deployment/v1 in a/shop"));
     assert_eq!(world.status("s", "old"), Some(Status::Draining));
 
     world.sync(vec![ready("v2", "new"), ready("v1", "replacement")]);
@@ -284,7 +284,7 @@ fn empty_registry_gets_route_rollbacks_teardowns_and_namespaces_from_the_source(
         known: Some(Box::new(lost())),
         ..set("a", "s", pods)
     };
-    // An instance with a lease may register before the source is there.
+    // A leased instance may register before the source reconnects.
     let mut second = World::default();
     let first = register_with_route("v2", "machine", lost().route);
     second.apply(&first).unwrap();
@@ -303,7 +303,7 @@ fn empty_registry_gets_route_rollbacks_teardowns_and_namespaces_from_the_source(
 }
 
 #[test]
-fn report_of_a_lost_cluster_gives_no_access_to_an_existing_service() {
+fn recovery_report_grants_no_access_to_an_existing_service() {
     let mut world = World::with(&[("v1", 1)]);
     let forged = SyncInstances {
         known: Some(Box::new(lost())),

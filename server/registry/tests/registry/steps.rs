@@ -35,8 +35,7 @@ const SOURCES: [&str; 2] = ["a", "b"];
 
 const ADDRESSES: [&str; 3] = ["10.0.0.1:80", "10.0.0.1:81", "web.test:80"];
 
-/// The description of a command. [`Step::command`] looks up its leases and revisions in the current
-/// registry.
+/// A command template. [`Step::command`] fills in leases and revisions from the current registry.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     Register {
@@ -74,7 +73,7 @@ pub(crate) enum Step {
     UpdateRollout(&'static str, Action, Change),
     MoveRollout(&'static str, Move),
     Revoke(&'static str, bool),
-    /// A source, a service, and the id, group and status of each instance.
+    /// The source, the service, and each instance's `(id, group, status)`.
     Sync(
         &'static str,
         &'static str,
@@ -89,11 +88,11 @@ pub(crate) enum Step {
 pub(crate) enum UndoSpec {
     Group(Option<&'static str>),
     LastChange,
-    /// All changes after this one. 0 is the newest change in the history.
+    /// Undoes everything after the nth history entry, where 0 is the newest.
     After(usize),
 }
 
-/// A reference to the current lease of an instance, or to a wrong lease.
+/// Refers to an instance's current lease, unless `wrong_lease` overrides it.
 #[derive(Clone, Debug)]
 pub(crate) struct LeaseRef {
     service_name: &'static str,
@@ -174,7 +173,7 @@ pub(crate) fn policies() -> impl Strategy<Value = RoutePolicy> + Clone {
     ]
 }
 
-/// Usually one or several different services. Sometimes none, or the same service twice.
+/// Generates service lists, which are occasionally empty or contain a duplicate.
 fn services() -> impl Strategy<Value = Vec<&'static str>> {
     prop_oneof![
         8 => proptest::sample::subsequence(&SERVICES, 1..=SERVICES.len()),
@@ -492,7 +491,7 @@ impl Step {
     }
 }
 
-/// A registry in which each service has one instance in each group.
+/// Returns a registry with one instance in every group of every service.
 pub(crate) fn populated() -> World {
     let mut world = World::default();
     for service_name in SERVICES {

@@ -81,7 +81,7 @@ fn record() {
     let mut entries = Vec::new();
     let mut runner = TestRunner::deterministic();
 
-    // Left to run, a random history tears everything down, so there are many short ones.
+    // Record many short histories, because a long random one ends up tearing everything down.
     for _ in 0..70 {
         record_random_history(&mut runner, &mut entries);
     }
@@ -117,7 +117,7 @@ fn record_random_history(runner: &mut TestRunner, entries: &mut Vec<Entry>) {
     }
 }
 
-/// Random commands rarely land right on a guard's limit.
+/// Records changes at the capacity guards' limits, which random commands rarely hit.
 fn record_capacity_boundaries(entries: &mut Vec<Entry>) {
     let changes = [
         shift(vec![to("s", switch("v2"))], change()),

@@ -1,4 +1,4 @@
-//! Teardown of groups: the reasons for a refusal, and the state afterwards.
+//! Tests for group teardown and its guards.
 
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::Status;
@@ -42,7 +42,7 @@ fn group_is_removed_with_its_last_instance() {
         "the instance must be ready until it drains"
     );
 
-    // A repeated teardown gets the same answer.
+    // Repeating the teardown returns the same result.
     assert_eq!(
         retiring_count(world.apply(&teardown("s", "v1", change()))),
         2
@@ -64,7 +64,7 @@ fn group_is_removed_with_its_last_instance() {
 }
 
 #[test]
-fn an_empty_group_goes_at_once() {
+fn empty_group_is_removed_immediately() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
     let lease = world.lease("s", "v1-0");
@@ -79,26 +79,26 @@ fn an_empty_group_goes_at_once() {
 }
 
 #[test]
-fn a_group_with_weight_stays() {
+fn group_with_weight_cannot_be_torn_down() {
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.shift(canary("v2", 1_250)).unwrap();
     for change in [change(), forced()] {
         let rejection = world.rejected(&teardown("s", "v2", change));
         assert_eq!(
             rejection.to_string(),
-            "group v2 of service s still gets 12.5% of the calls: give them to another group first"
+            "s v2 still receives 12.5% of traffic; shift its traffic to another group first"
         );
     }
 }
 
 #[test]
-fn the_only_group_goes_by_force_and_the_service_with_it() {
+fn tearing_down_the_only_group_requires_force_and_removes_the_service() {
     let mut world = World::with(&[("v1", 1)]);
     let rejection = world.rejected(&teardown("s", "v1", change()));
     assert!(
         rejection
             .to_string()
-            .contains("its teardown ends the service")
+            .contains("tearing it down would remove the service")
     );
 
     assert_eq!(
@@ -125,7 +125,7 @@ fn the_only_group_goes_by_force_and_the_service_with_it() {
 }
 
 #[test]
-fn ended_service_can_be_registered_again() {
+fn removed_service_can_be_registered_again() {
     let mut world = World::with(&[("v1", 1)]);
     world.apply(&teardown("s", "v1", forced())).unwrap();
     world.register("s", "v2", "new");
@@ -133,11 +133,11 @@ fn ended_service_can_be_registered_again() {
     assert_eq!(world.groups("s"), "v1:RETIRING v2:ACTIVE");
     let rejection = world.rejected(&rollback("s", Undo::Group(None)));
     let message = rejection.to_string();
-    assert!(message.contains("knows no earlier route"), "{message}");
+    assert!(message.contains("no earlier route to roll back to"), "{message}");
 }
 
 #[test]
-fn a_service_without_instances_ends_at_once() {
+fn empty_service_is_removed_immediately() {
     let mut world = World::with(&[("v1", 1)]);
     let lease = world.lease("s", "v1-0");
     world.apply(&deregister(lease)).unwrap();

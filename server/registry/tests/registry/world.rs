@@ -1,4 +1,4 @@
-//! A registry under test, and short functions that create and apply commands.
+//! The test fixture, and helpers for building and applying commands.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,14 +30,14 @@ pub(crate) use trimtab_registry::command::Undo;
 
 pub(crate) const TERM: u64 = 7;
 
-/// A registry, and the events of the last command.
+/// A registry under test, with the events emitted by its last command.
 #[derive(Default)]
 pub(crate) struct World {
     pub(crate) registry: Registry,
     pub(crate) events: Vec<Event>,
 }
 
-/// Removes the events for the audit file.
+/// Filters out the events that feed the audit log.
 pub(crate) fn without_audited_changes(mut events: Vec<Event>) -> Vec<Event> {
     let is_audited = |event: &Event| {
         matches!(
@@ -50,8 +50,9 @@ pub(crate) fn without_audited_changes(mut events: Vec<Event>) -> Vec<Event> {
 }
 
 impl World {
-    /// A registry with service "s". Each of `groups` has the given number of ready instances, with
-    /// capacity 100 each. The first group has all weight.
+    /// Creates service "s" from `(group, instance count)` pairs.
+    ///
+    /// Every instance is ready with capacity 100, and the first group receives all traffic.
     pub(crate) fn with(groups: &[(&str, usize)]) -> Self {
         let mut world = Self::default();
         for (name, count) in groups {
@@ -96,13 +97,13 @@ impl World {
         Some(found.instance(&instance(id))?.status())
     }
 
-    /// The weights of a service, in the format "v1=9000 v2=1000".
+    /// Formats a service's weights, as in "v1=9000 v2=1000".
     pub(crate) fn weights(&self, service_name: &str) -> String {
         let view = self.registry.view(&service(service_name)).unwrap();
         format_weights(&view.route.weights)
     }
 
-    /// The groups of a service, in the format "v1:ACTIVE v2:DARK".
+    /// Formats a service's group states, as in "v1:ACTIVE v2:DARK".
     pub(crate) fn groups(&self, service_name: &str) -> String {
         let view = self.registry.view(&service(service_name)).unwrap();
         let groups = view.groups.iter();
@@ -139,11 +140,11 @@ impl World {
     pub(crate) fn routed(&mut self, command: &Command) -> Result<RouteUpdate, Rejection> {
         match self.apply(command)? {
             Outcome::Shifted(routed) | Outcome::RolledBack(routed) => Ok(routed),
-            other => panic!("not an answer to a change of routes: {other:?}"),
+            other => panic!("expected a route update, got {other:?}"),
         }
     }
 
-    /// Applies a command that must be refused. Checks that it changes nothing.
+    /// Asserts that `command` is rejected without changing anything, and returns the rejection.
     pub(crate) fn rejected(&mut self, command: &Command) -> Rejection {
         let before = self.registry.clone();
         let planned = self.registry.plan(command).unwrap_err();
@@ -158,8 +159,7 @@ impl World {
     }
 }
 
-/// Checks that two registries are equal, except for the position of the last entry and the
-/// remembered requests.
+/// Asserts that two registries match, ignoring the log position and request records.
 pub(crate) fn assert_same_contents(a: &Registry, b: &Registry) {
     assert_eq!(a.rollouts(), b.rollouts());
     assert_eq!(a.services().len(), b.services().len());
@@ -169,8 +169,7 @@ pub(crate) fn assert_same_contents(a: &Registry, b: &Registry) {
     }
 }
 
-/// Checks that two services are equal, except for the revision of the view and the remembered
-/// requests.
+/// Asserts that two services match, ignoring the view revision and request records.
 pub(crate) fn assert_same_except_view(old: &Service, new: &Service) {
     assert_eq!(old.name(), new.name());
     assert_eq!(old.route(), new.route());
@@ -208,7 +207,7 @@ pub(crate) fn change() -> Change {
     }
 }
 
-/// Revokes an identity, or restores it. The author is the operator ann.
+/// Builds a command from operator ann that revokes or restores `identity`.
 pub(crate) fn revoke(identity: &str, restore: bool) -> Command {
     revoke_all(&[identity], restore)
 }
@@ -279,7 +278,7 @@ pub(crate) fn register_spec(service_name: &str, spec: InstanceSpec) -> Command {
     })
 }
 
-/// Registers several instances with one command. Only their ids, addresses and statuses may differ.
+/// Builds a batch registration. The specs may only differ in ID, address and status.
 pub(crate) fn register_batch(service_name: &str, specs: &[InstanceSpec]) -> Command {
     let Command::Register(first) = register_spec(service_name, specs[0].clone()) else {
         panic!("not a registration");
@@ -298,7 +297,7 @@ pub(crate) fn set_status(lease: LeaseKey, status: DeclaredStatus) -> Command {
     })
 }
 
-/// The time at which instances deregister.
+/// The timestamp that [`deregister`] uses.
 pub(crate) const LEFT_AT: Timestamp = Timestamp::from_millis(1_700_000_005_000);
 
 pub(crate) fn deregister(lease: LeaseKey) -> Command {
@@ -372,7 +371,7 @@ pub(crate) fn even(name: &str) -> Target {
     }
 }
 
-/// A policy in which no field has its default value.
+/// Returns a policy with every field set to a non-default value.
 pub(crate) fn full_policy() -> RoutePolicy {
     RoutePolicy {
         fallback: FallbackPolicy::Standby,
@@ -389,7 +388,7 @@ pub(crate) fn full_policy() -> RoutePolicy {
     }
 }
 
-/// Changes only the policy of a service. The weights stay the same.
+/// Builds a command that changes a service's policy but not its weights.
 pub(crate) fn policy(service_name: &str, policy: RoutePolicy) -> Command {
     let keep = to(service_name, Target::Keep);
     let request = ServiceShift {
@@ -403,7 +402,7 @@ pub(crate) fn rollback(service_name: &str, undo: Undo) -> Command {
     rollback_all(&[service_name], undo, change())
 }
 
-/// Rolls back each service in the same way.
+/// Builds a rollback that applies `undo` to each service.
 pub(crate) fn rollback_all(service_name: &[&str], undo: Undo, change: Change) -> Command {
     let targets = service_name.iter().map(|name| RollbackTarget {
         service: service(name),
@@ -445,7 +444,7 @@ pub(crate) fn format_weights(weights: &Weights) -> String {
     entries.join(" ")
 }
 
-/// Such as "To go back: Abort s v2".
+/// Formats a next step, as in "To roll back: Abort s v2".
 pub(crate) fn describe_step(step: &NextStep) -> String {
     format!(
         "{}: {:?} {} {}",
@@ -453,7 +452,7 @@ pub(crate) fn describe_step(step: &NextStep) -> String {
     )
 }
 
-/// The texts and the next steps of some notices, one in each line.
+/// Formats notices and their next steps, one per line.
 pub(crate) fn describe_notices(notices: &[Notice]) -> String {
     let mut lines = Vec::new();
     for notice in notices {

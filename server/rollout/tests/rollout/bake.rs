@@ -1,4 +1,5 @@
-//! A bake moves like a rollout, never exceeds its starting share, and inherits from earlier bakes.
+//! Tests for bakes, which behave like rollouts but never exceed their starting share, and inherit
+//! state from earlier bakes.
 
 use trimtab_registry::command::{Change, Target};
 use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
@@ -162,7 +163,7 @@ fn shared_outage_only_delays_a_healthy_release() {
 
 #[test]
 fn baseline_survives_restarts_and_long_canaries() {
-    for (release, summary) in [(HEALTHY, State::Passed), (failing(0.1), State::RolledBack)] {
+    for (release, expected) in [(HEALTHY, State::Passed), (failing(0.1), State::RolledBack)] {
         let mut world = with_canary(25, HEALTHY);
         restart_registry(&mut world);
         pass_and_switch(&mut world);
@@ -170,7 +171,7 @@ fn baseline_survives_restarts_and_long_canaries() {
 
         world.canary = release;
         bake(&mut world);
-        assert_eq!(world.log.rollout().state, summary, "{}", world.message());
+        assert_eq!(world.log.rollout().state, expected, "{}", world.message());
     }
 }
 

@@ -1,8 +1,7 @@
-//! Bad and healthy releases, each with the verdict that it must get. `releases.rs` simulates their
-//! calls.
+//! Release scenarios and their expected verdicts. `releases.rs` simulates the traffic.
 //!
-//! Unless a case says otherwise, each release has 3 instances, the service has had 20 calls a
-//! second for ten minutes, and the rollout has the default plan.
+//! By default, each release has 3 instances, the service has received 20 req/s for ten minutes, and
+//! the rollout uses the default plan.
 
 pub(crate) mod bad;
 pub(crate) mod healthy;
@@ -17,57 +16,58 @@ use trimtab_registry::rollout::Plan;
 use crate::findings::Expected;
 use crate::run::{Moment, Summary};
 
-/// The median of the usual latency, in milliseconds. It is log-normal, with a sigma of 0.5.
+/// Median latency of a normal request. The distribution is log-normal with a sigma of 0.5.
 pub(crate) const MEDIAN_MS: f64 = 20.0;
 
-/// A release, its control, and their calls.
+/// A scenario: how the canary and control behave, and how the rollout should end.
 pub(crate) struct Case {
-    /// Its name in the message of a failed test.
+    /// Identifies the case in test output.
     pub(crate) name: &'static str,
     pub(crate) verdict: Verdict,
     pub(crate) expected: Expected,
-    /// What else must be true at the end.
+    /// An additional condition that the final summary must meet.
     pub(crate) extra_check: fn(&Summary) -> bool,
-    /// Changes a call, which at first is a usual and successful one.
+    /// Modifies each request, which starts out successful and with normal latency.
     pub(crate) change: fn(&mut Request),
-    /// The bucket of a sticky call, by [`Request::draw`] and another random number.
+    /// Picks a request's sticky bucket, if any, given [`Request::draw`] and a second random number.
     pub(crate) bucket: fn(f64, f64) -> Option<u16>,
     pub(crate) requests_per_second: fn(Moment) -> f64,
     pub(crate) instances: usize,
     pub(crate) seconds_before: u64,
     pub(crate) plan: fn(&mut Plan),
-    /// The minute until which a rollout that has shipped is still simulated.
+    /// Keeps simulating a completed rollout until this minute.
     pub(crate) monitored_until: f64,
 }
 
-/// The end of a rollout.
+/// A rollout's expected outcome.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Verdict {
     Shipped,
-    /// At this share, in percent.
+    /// Held at this percentage of traffic.
     Held(u32),
-    /// The median of all seeds takes at most so many minutes.
+    /// Rolled back within this many minutes, taking the median across seeds.
     RolledBack(f64),
 }
 
-/// One call and its response.
+/// A simulated request and its response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Request {
     pub(crate) at: Moment,
     /// A random number from 0 to 1.
     pub(crate) draw: f64,
     pub(crate) is_canary: bool,
-    /// Its instance within the release, the calls that this instance has had before, and its calls
-    /// in each second.
+    /// The instance's index within its release.
     pub(crate) instance: usize,
+    /// Number of requests that the instance has already served.
     pub(crate) earlier_requests: u64,
+    /// The instance's load, in req/s.
     pub(crate) load: f64,
-    /// The path is `/m0` for 0.
+    /// The method number: 0 is `GET /m0`, and so on.
     pub(crate) method: u32,
     pub(crate) bucket: Option<u16>,
-    /// `None`: the response never ends.
+    /// The response status, or `None` if the response never completes.
     pub(crate) status: Option<Status>,
-    /// The time until the headers, and from them to the end of the body.
+    /// Time until the response headers arrive. The body takes a further `body_ms`.
     pub(crate) ms: f64,
     pub(crate) body_ms: f64,
     pub(crate) bytes: u64,
@@ -94,7 +94,7 @@ pub(crate) const fn case(
     }
 }
 
-/// The bucket of a call, if the calls with a `draw` below `fraction` are those of one user.
+/// Assigns `fraction` of requests to a single user in `bucket`, and the rest to random buckets.
 pub(crate) fn with_user(bucket: u16, fraction: f64, draw: f64, other: f64) -> Option<u16> {
     Some(if draw < fraction {
         bucket
@@ -104,33 +104,33 @@ pub(crate) fn with_user(bucket: u16, fraction: f64, draw: f64, other: f64) -> Op
 }
 
 impl Request {
-    /// Answers with an HTTP status if the condition holds.
+    /// Sets the HTTP status if `condition` holds.
     pub(crate) fn respond_if(&mut self, condition: bool, status: u16) {
         if condition {
             self.status = Some(Status::http(status));
         }
     }
 
-    /// Makes it so many times as slow if the condition holds.
+    /// Multiplies the latency by `factor` if `condition` holds.
     pub(crate) fn slow_if(&mut self, condition: bool, factor: f64) {
         if condition {
             self.ms *= factor;
         }
     }
 
-    /// Makes this part of all calls those of the method 1. Returns whether this is one of them.
+    /// Assigns `fraction` of requests to method 1, and returns whether this is one of them.
     pub(crate) fn assign_rare_method(&mut self, fraction: f64) -> bool {
         self.method = u32::from(self.draw < fraction);
         self.method == 1
     }
 
-    /// A second random number, which does not depend on small values of `draw`.
+    /// Returns a second random number that is effectively independent of `draw`.
     pub(crate) fn other_draw(&self) -> f64 {
         (self.draw * 1e6).fract()
     }
 }
 
-/// Draws from the standard normal distribution, by the transform of Box and Muller.
+/// Samples the standard normal distribution using the Box-Muller transform.
 pub(crate) fn normal(random: &mut impl Rng) -> f64 {
     let [a, b]: [f64; 2] = random.random();
     (-2.0 * (1.0 - a).ln()).sqrt() * (TAU * b).cos()

@@ -1,4 +1,4 @@
-//! The answer of a rollout for each kind of release, and the options that change it.
+//! Tests for how a rollout ends for each kind of release, and how plan options affect that.
 
 use trimtab_load::rate::Fault;
 use trimtab_proto::v1::SignalVerdict;
@@ -18,12 +18,12 @@ fn with(canary: Release, plan: Plan) -> World {
 }
 
 #[test]
-fn healthy_release_is_done_after_15_minutes_with_a_verdict() {
+fn healthy_release_completes_in_15_minutes() {
     let mut world = World::new(Plan::default());
     let times: Vec<u32> = (0..5).map(|_| world.run_to_next_stage()).collect();
     assert_eq!(times, [61, 61, 61, 601, 121]);
-    assert_eq!(world.stage(), "done at 9000");
-    world.assert_message_contains("it has passed in error-rate, success-rate, restarts, latency, in-flight, response-size, traffic and service. The content of responses was not looked at. To compare CPU");
+    assert_eq!(world.stage(), "completed at 9000");
+    world.assert_message_contains("the canary passed error-rate, success-rate, restarts, latency, in-flight, response-size, traffic and service. The content of responses wasn't checked. To also compare CPU");
     assert_eq!(world.signal("traffic").metrics[0].canary, Some(30_000.0));
 }
 
@@ -41,10 +41,10 @@ fn failing_release_is_rolled_back_early() {
             requests_per_second,
             ..with(failing(error_rate), Plan::default())
         };
-        let run_to_verdict = world.run_to_verdict();
+        let stage = world.run_to_verdict();
         assert!(
-            run_to_verdict.starts_with("rolled back"),
-            "{error_rate}: {run_to_verdict}"
+            stage.starts_with("rolled back"),
+            "{error_rate}: {stage}"
         );
         assert!(
             world.seconds <= seconds_max,
@@ -73,19 +73,19 @@ fn dead_old_instance_does_not_hide_a_canary_that_fails_less() {
 }
 
 #[test]
-fn outage_of_both_releases_in_any_step_is_no_reason_for_a_rollback() {
+fn shared_outage_in_any_step_does_not_cause_a_rollback() {
     for start in [10, 70, 130, 400, 800] {
         let mut world = World::new(Plan::default());
         world.run(start);
         (world.canary, world.control) = (failing(0.2), failing(0.2));
         world.run(60);
         (world.canary, world.control) = (HEALTHY, HEALTHY);
-        assert_eq!(world.run_to_verdict(), "done at 9000", "{start}");
+        assert_eq!(world.run_to_verdict(), "completed at 9000", "{start}");
     }
 }
 
 #[test]
-fn releases_that_both_fail_most_calls_are_held() {
+fn rollout_is_held_if_both_releases_fail_most_requests() {
     let mut world = World {
         control: failing(0.7),
         ..with(failing(0.7), Plan::default())
@@ -94,7 +94,7 @@ fn releases_that_both_fail_most_calls_are_held() {
 }
 
 #[test]
-fn dead_canary_instance_holds_the_rollout_and_is_named() {
+fn dead_canary_instance_holds_the_rollout_and_is_reported() {
     let canary = Release {
         has_dead_instance: true,
         ..HEALTHY
@@ -104,11 +104,11 @@ fn dead_canary_instance_holds_the_rollout_and_is_named() {
     world.assert_reason(finding!(Finding::SuggestDrain(id) if id.as_str() == "v2-0"));
     world.canary = HEALTHY;
     world.run_to_next_stage();
-    assert_eq!(world.run_to_verdict(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
 }
 
 #[test]
-fn client_errors_count_only_beyond_those_of_the_control() {
+fn client_errors_only_count_relative_to_the_control() {
     let not_found = |client_errors| Release {
         client_errors,
         ..HEALTHY
@@ -127,16 +127,16 @@ fn client_errors_count_only_beyond_those_of_the_control() {
             world.signal("success-rate").verdict(),
         )
     };
-    assert_eq!(run_to_verdict(0.1, false).0, "done at 9000");
+    assert_eq!(run_to_verdict(0.1, false).0, "completed at 9000");
     assert_eq!(
         run_to_verdict(1.0, false),
         ("rolled back at 100".into(), SignalVerdict::Fail)
     );
-    assert_eq!(run_to_verdict(1.0, true).0, "done at 9000");
+    assert_eq!(run_to_verdict(1.0, true).0, "completed at 9000");
 }
 
 #[test]
-fn slower_release_is_rolled_back_unless_it_gets_fast_in_time() {
+fn slower_release_is_rolled_back_unless_it_warms_up() {
     let mut world = with(with_latency(30.0), Plan::default());
     assert_eq!(world.run_to_verdict(), "rolled back at 5000");
     world.assert_reason(
@@ -148,11 +148,11 @@ fn slower_release_is_rolled_back_unless_it_gets_fast_in_time() {
     world.run_to("progressing at 5000");
     world.run(200);
     world.canary = HEALTHY;
-    assert_eq!(world.run_to_verdict(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
 }
 
 #[test]
-fn slow_release_is_found_without_reported_latencies() {
+fn slow_release_is_detected_without_reported_latencies() {
     let mut world = World {
         requests_per_second: 40.0,
         reports_latencies: false,
@@ -179,7 +179,7 @@ fn if_held_rollback_ends_a_rollout_that_would_be_held() {
 }
 
 #[test]
-fn ignored_signal_keeps_its_metrics_and_is_named() {
+fn ignored_signal_keeps_its_metrics_and_is_reported() {
     let mut world = with(
         with_latency(30.0),
         Plan {
@@ -187,13 +187,13 @@ fn ignored_signal_keeps_its_metrics_and_is_named() {
             ..Plan::default()
         },
     );
-    assert_eq!(world.run_to_verdict(), "done at 9000");
-    world.assert_message_contains("The plan ignores latency");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    world.assert_message_contains("Ignored: latency");
     assert!(world.signal("latency").metrics[0].canary() > 29.0);
 }
 
 #[test]
-fn rollout_without_calls_is_held_at_its_first_step_unless_told_to_continue() {
+fn rollout_without_traffic_is_held_unless_told_to_continue() {
     let idle = |plan| World {
         requests_per_second: 0.0,
         ..World::new(plan)
@@ -204,24 +204,24 @@ fn rollout_without_calls_is_held_at_its_first_step_unless_told_to_continue() {
     world.assert_reason(finding!(Finding::NoData(NoData::NoTraffic)));
     world.requests_per_second = 100.0;
     world.run_to_next_stage();
-    assert_eq!(world.run_to_verdict(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
 
     let mut world = idle(Plan {
         if_no_data: IfNoData::Continue,
         ..Plan::default()
     });
-    assert_eq!(world.run_to_verdict(), "done at 9000");
-    world.assert_message_contains("NOT judged");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    world.assert_message_contains("NOT analyzed");
 }
 
 #[test]
-fn quiet_release_ships_and_its_verdict_says_how_little_is_known() {
+fn low_traffic_release_ships_with_an_error_rate_bound() {
     let mut world = World {
         requests_per_second: 0.5,
         ..World::new(Plan::default())
     };
-    assert_eq!(world.run_to_verdict(), "done at 9000");
-    world.assert_message_contains("0 of 150 calls failed, so the true rate may be up to 2.0%");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    world.assert_message_contains("0 of 150 requests failed, so the true error rate could be as high as 2.0%");
 }
 
 #[test]
@@ -248,18 +248,18 @@ fn canary_that_loses_all_instances_is_rolled_back() {
 }
 
 #[test]
-fn bad_release_is_held_until_the_control_can_take_its_calls() {
+fn bad_release_is_held_until_the_control_can_take_its_traffic() {
     let mut world = with(failing(1.0), Plan::default());
     world.log.empty("v1");
     assert_eq!(world.run_to_verdict(), "held at 100");
     world.assert_reason(clause!(Clause::RollbackBlocked(why)
         if matches!(&why[..], [Clause::Text(rejection)]
-            if rejection.starts_with("the calls of service s would go to v1"))));
+            if rejection.starts_with("cannot roll s back to v1"))));
     world.canary = HEALTHY;
     world.run(600);
     world.elect();
     world.log.register_group("s", "v1");
-    // A new leader first judges one interval, because the control may be the worse release.
+    // A new leader analyzes one interval before rolling back, in case the control is worse.
     world.run(6);
     assert_eq!(world.stage(), "rolled back at 100");
 }
@@ -278,7 +278,7 @@ fn report_only_holds_a_bad_release() {
 }
 
 #[test]
-fn paused_rollout_makes_no_step_but_is_rolled_back() {
+fn paused_rollout_does_not_advance_but_can_roll_back() {
     let mut world = World::new(Plan::default());
     world.log.update_rollout(Action::Pause);
     world.run(1_800);
@@ -289,7 +289,7 @@ fn paused_rollout_makes_no_step_but_is_rolled_back() {
 }
 
 #[test]
-fn planned_pauses_come_when_a_step_has_passed() {
+fn planned_pauses_start_after_the_step_passes() {
     let mut world = World::new(Plan {
         steps: vec![500, 5_000],
         pause_at: vec![500],
@@ -305,14 +305,14 @@ fn planned_pauses_come_when_a_step_has_passed() {
         assert_eq!(world.log.rollout().finding.cause, cause);
         world.log.update_rollout(Action::Resume);
     }
-    assert_eq!(world.run_to_verdict(), "done at 5000");
+    assert_eq!(world.run_to_verdict(), "completed at 5000");
 }
 
 #[test]
 fn bake_that_an_operator_ended_has_no_verdict() {
     let mut world = World::new(Plan::default());
     (0..4).for_each(|_| world.log.update_rollout(Action::Promote));
-    assert_eq!(world.run_to_verdict(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
     world.assert_message_contains("no verdict");
 }
 
@@ -338,7 +338,7 @@ fn one_bad_service_rolls_back_all_services() {
 }
 
 #[test]
-fn calls_that_hang_only_under_full_load_roll_the_release_back() {
+fn requests_that_hang_only_under_full_load_cause_a_rollback() {
     let mut world = World {
         reports_latencies: false,
         ..World::new(Plan::default())
@@ -353,7 +353,7 @@ fn calls_that_hang_only_under_full_load_roll_the_release_back() {
 }
 
 #[test]
-fn canary_with_only_client_errors_is_held_even_if_the_control_has_mostly_such() {
+fn canary_with_only_client_errors_is_held_even_if_the_control_has_many() {
     let not_found = |client_errors| Release {
         client_errors,
         ..HEALTHY
@@ -383,7 +383,7 @@ fn canary_that_returns_before_the_control_is_not_rolled_back() {
     world.run(5);
     world.log.register_group("s", "v1");
     world.run_to_next_stage();
-    assert_eq!(world.run_to_verdict(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
 }
 
 #[test]

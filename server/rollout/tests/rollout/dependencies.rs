@@ -1,4 +1,4 @@
-//! Tests of what a rollout does with the calls to dependencies.
+//! Tests for how rollouts handle failing dependencies and outbound requests.
 
 use trimtab_load::causes::AlarmSummary;
 use trimtab_registry::rollout::{Plan, State};
@@ -8,7 +8,8 @@ use trimtab_rollout::reason::Clause;
 use crate::findings::{clause, finding};
 use crate::world::{HEALTHY, World, failing};
 
-/// A rollout in its bake, whose two releases then fail 70% of their calls.
+/// Runs a rollout into its bake, then starts a "db" outage that gives both releases a 70% error
+/// rate.
 fn in_outage(is_dependency_changed: bool) -> World {
     let mut world = World::small(3, HEALTHY);
     world.run_to("progressing at 5000");
@@ -52,7 +53,7 @@ fn rollout_waits_in_place_for_a_dependency_that_has_changed_and_then_ships() {
     world.shared_failures = |_| 0.0;
     world.run_to_next_stage();
     assert_eq!(world.stage(), "progressing at 9000", "{}", world.message());
-    assert_eq!(world.run_to_verdict(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
 }
 
 #[test]
@@ -88,8 +89,9 @@ fn worse_canary_is_rolled_back_while_a_dependency_fails() {
     assert_eq!(world.log.rollout().state, State::RolledBack);
 }
 
-/// Runs a rollout whose control calls "db" once for each call. The canary makes `factor` such
-/// calls, and `should_fail` says whether they fail. It hides that from its own callers.
+/// Runs a rollout in which the control calls "db" once per request and the canary `factor` times.
+///
+/// If `should_fail` is set, the canary's requests to "db" fail, but its own callers see no errors.
 fn with_outgoing_requests(factor: u64, should_fail: bool, is_verified: bool) -> World {
     let mut world = World::new(Plan::default());
     world.are_callers_verified = is_verified;
@@ -111,10 +113,10 @@ fn with_outgoing_requests(factor: u64, should_fail: bool, is_verified: bool) -> 
 }
 
 #[test]
-fn reported_calls_of_a_release_feed_the_signal_of_outgoing_calls() {
+fn load_reports_feed_the_outbound_requests_signal() {
     for (factor, should_fail, expected) in [
-        (10, false, Quantity::PerRequest("calls to db".into())),
-        (1, true, Quantity::ErrorRate("calls to db".into())),
+        (10, false, Quantity::PerRequest("requests to db".into())),
+        (1, true, Quantity::ErrorRate("requests to db".into())),
     ] {
         let world = with_outgoing_requests(factor, should_fail, true);
         assert_eq!(world.log.rollout().state, State::RolledBack, "{expected:?}");
@@ -125,7 +127,7 @@ fn reported_calls_of_a_release_feed_the_signal_of_outgoing_calls() {
 }
 
 #[test]
-fn caller_that_has_not_proven_its_service_cannot_stop_a_release() {
+fn unverified_caller_cannot_stop_a_release() {
     assert_eq!(
         with_outgoing_requests(10, true, false).log.rollout().state,
         State::Completed

@@ -1,7 +1,7 @@
 //! Generates a team's deploy history, and runs it through the real registry and canary analysis.
 //!
 //! Builds are good or bad and may reuse a name. Jobs run the README's script concurrently, and are
-//! cancelled and re-run at any line. Instances and the registry restart.
+//! canceled and re-run at any line. Instances and the registry restart.
 
 mod job;
 mod team;
@@ -92,7 +92,7 @@ fn deploy(team: &mut Team, name: &'static str, build: Build, flags: Flags) -> Li
     run_script(team, name, flags)
 }
 
-/// A team whose job for green was cancelled after this many lines.
+/// Returns a team whose job for green was canceled after `lines` lines.
 fn canceled_after(lines: usize) -> Team {
     let mut team = Team::new("blue");
     team.install("green", Build::Good);
@@ -109,7 +109,7 @@ proptest! {
 }
 
 #[test]
-fn rerun_finishes_a_job_cancelled_at_any_line() {
+fn rerun_finishes_a_job_canceled_at_any_line() {
     for lines in 0..=7 {
         let mut team = canceled_after(lines);
         assert_eq!(

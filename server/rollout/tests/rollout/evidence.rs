@@ -1,4 +1,4 @@
-//! What counts as evidence for a release, and against it.
+//! Tests for what canary analysis counts as evidence for or against a release.
 
 use trimtab_proto::v1::SignalVerdict;
 use trimtab_registry::command::Adjustment;
@@ -15,11 +15,11 @@ fn with(canary: Release) -> World {
 }
 
 #[test]
-fn release_that_fails_and_is_then_not_reported_does_not_ship() {
+fn release_does_not_ship_after_load_reports_stop() {
     let silences: [fn(&mut World); 3] = [
         |world| world.requests_per_second = 0.0,
         |world| world.replicas[1].is_unresponsive = true,
-        // Another caller has few calls, and these succeed.
+        // Only a low-traffic caller keeps reporting, and its requests succeed.
         |world| (world.requests_per_second, world.canary) = (1.0, HEALTHY),
     ];
     for (silence, fails_for) in silences
@@ -32,10 +32,10 @@ fn release_that_fails_and_is_then_not_reported_does_not_ship() {
         world.canary = failing(1.0);
         world.run(fails_for);
         silence(&mut world);
-        // After failures above the bake, it first steps back to the bake.
+        // Errors at 90% make the rollout step back to the bake before it's held.
         let share = if fails_for > 0 { 5_000 } else { 9_000 };
         assert_eq!(world.run_to_verdict(), format!("held at {share}"));
-        assert!(world.signal("traffic").message.contains("are usual"));
+        assert!(world.signal("traffic").message.contains("(normally "));
         assert_eq!(
             world.signal("traffic").verdict(),
             SignalVerdict::Inconclusive
@@ -44,31 +44,31 @@ fn release_that_fails_and_is_then_not_reported_does_not_ship() {
 }
 
 #[test]
-fn five_minutes_without_calls_only_delay_the_rollout() {
+fn five_minutes_without_traffic_only_delay_the_rollout() {
     for start in [0, 150, 500] {
         let mut world = with(HEALTHY);
         world.run(start);
         world.requests_per_second = 0.0;
         world.run(300);
         world.requests_per_second = 20.0;
-        assert_eq!(world.run_to_verdict(), "done at 9000");
+        assert_eq!(world.run_to_verdict(), "completed at 9000");
         assert!(world.seconds >= 1_200, "{}", world.seconds);
     }
 }
 
 #[test]
-fn calls_in_bursts_and_two_calls_a_second_are_no_silence() {
+fn bursty_or_low_traffic_is_not_a_traffic_drop() {
     let mut world = with(HEALTHY);
     for second in 0..1_200 {
         world.requests_per_second = if second % 30 == 10 { 600.0 } else { 0.0 };
         world.run(1);
     }
-    assert_eq!(world.stage(), "done at 9000");
+    assert_eq!(world.stage(), "completed at 9000");
     let mut world = World {
         requests_per_second: 2.0,
         ..World::new(Default::default())
     };
-    assert_eq!(world.run_to_verdict(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
 }
 
 #[test]
@@ -82,22 +82,22 @@ fn failing_release_is_rolled_back_while_the_leader_changes_every_20_seconds() {
 }
 
 #[test]
-fn first_failures_of_new_instances_are_tolerated_and_named() {
+fn cold_start_errors_are_tolerated_and_reported() {
     let mut world = with(Release {
         cold_start_failures: 3.0,
         ..HEALTHY
     });
-    assert_eq!(world.run_to_verdict(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
     assert!(
         world
             .signal("error-rate")
             .message
-            .contains("9 failures among the first calls")
+            .contains("9 cold-start errors")
     );
 }
 
 #[test]
-fn release_ships_after_the_drain_of_its_faulty_instance() {
+fn release_ships_once_its_faulty_instance_is_drained() {
     let mut world = with(Release {
         has_dead_instance: true,
         ..HEALTHY
@@ -111,7 +111,7 @@ fn release_ships_after_the_drain_of_its_faulty_instance() {
     world.assert_reason(finding!(Finding::SuggestDrain(id) if id.as_str() == "v2-0"));
     world.log.adjust("v2-0", Adjustment::Drain(None));
     world.run_to_next_stage();
-    world.run_to("done at 9000");
+    world.run_to("completed at 9000");
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn bad_release_on_two_instances_gets_no_advice_to_drain() {
 }
 
 #[test]
-fn calls_during_a_drain_and_the_next_connect_are_no_failures() {
+fn drain_and_reconnect_do_not_count_as_errors() {
     let mut world = World::small(1, HEALTHY);
     world.run(400);
     world.log.adjust("v2-0", Adjustment::Drain(None));
@@ -152,18 +152,18 @@ fn calls_during_a_drain_and_the_next_connect_are_no_failures() {
     world.canary.is_reached = false;
     world.run(3);
     world.canary = HEALTHY;
-    assert_eq!(world.run_to_verdict(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
     assert_eq!(world.signal("error-rate").metrics[0].canary, Some(0.0));
 }
 
 #[test]
-fn steady_latencies_are_compared_exactly_wherever_their_buckets_end() {
+fn latency_comparison_is_independent_of_histogram_buckets() {
     for control in (95..120).step_by(4).map(f64::from) {
-        for (factor, run_to_verdict) in [
+        for (factor, expected) in [
             (1.4, "rolled back at 5000"),
             (1.25, "rolled back at 5000"),
-            (101.0 / 95.0, "done at 9000"),
-            (1.15, "done at 9000"),
+            (101.0 / 95.0, "completed at 9000"),
+            (1.15, "completed at 9000"),
         ] {
             let steady = |latency_ms| Release {
                 spread: 0.0,
@@ -173,7 +173,7 @@ fn steady_latencies_are_compared_exactly_wherever_their_buckets_end() {
                 canary: steady(control * factor),
                 ..World::small(3, steady(control))
             };
-            assert_eq!(world.run_to_verdict(), run_to_verdict, "{control} {factor}");
+            assert_eq!(world.run_to_verdict(), expected, "{control} {factor}");
         }
     }
 }
@@ -186,13 +186,13 @@ fn one_pause_does_not_make_a_canary_slower() {
     world.canary = with_latency(3_000.0);
     world.run(2);
     world.canary = HEALTHY;
-    // A pause can't be told from a recurring stall until it has left the five-minute window.
+    // A pause is indistinguishable from a recurring stall until it leaves the five-minute window.
     assert_eq!(world.run_to_next_stage(), 304);
     assert_eq!(world.stage(), "progressing at 9000");
 }
 
 #[test]
-fn latency_that_open_streams_hide_is_not_judged() {
+fn latency_is_skipped_when_open_streams_mask_it() {
     let control = Release {
         streams: 10.0,
         ..HEALTHY
@@ -202,13 +202,13 @@ fn latency_that_open_streams_hide_is_not_judged() {
         control,
         ..with(with_latency(200.0))
     };
-    assert_eq!(world.run_to_verdict(), "done at 9000");
-    world.assert_message_contains("It has no result in latency and response-size");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    world.assert_message_contains("No data for latency and response-size");
     assert!(world.signal("latency").message.contains("open streams"));
 }
 
 #[test]
-fn reason_to_wait_has_the_threshold_that_the_canary_misses() {
+fn hold_reason_includes_the_missed_threshold() {
     let held = |error_rate| {
         let mut world = World {
             canary: failing(error_rate),
@@ -230,15 +230,15 @@ fn hold_for_capacity_names_the_missing_instances_and_the_autoscaler() {
     world.log.remove("v2-1", None);
     world.log.remove("v2-2", None);
     assert_eq!(world.run_to_verdict(), "held at 2500");
-    world.assert_message_contains("2 ready instances are missing. An autoscaler");
+    world.assert_message_contains("It needs 2 more ready instances. Load-based autoscalers");
 }
 
-/// The canary had calls in an earlier rollout, and still has their WebSockets.
+/// The canary still has WebSockets open from an earlier rollout.
 #[test]
 fn streams_from_before_the_rollout_do_not_count_against_the_canary() {
     let mut world = with(Release {
         streams: 500.0,
         ..HEALTHY
     });
-    assert_eq!(world.run_to_verdict(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
 }

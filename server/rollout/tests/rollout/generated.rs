@@ -1,10 +1,12 @@
-//! Measures the judge on generated services, whose true harm is known.
+//! Evaluates canary analysis on randomly generated services, where the actual harm is known.
 //!
-//! To work on a rule, use other seeds than those of the docs. This prints each rollout, and the
-//! table:
+//! When tuning the analysis, avoid the seeds used for the docs. To print every rollout and the
+//! summary tables, run:
 //!
-//! `TRIMTAB_SIM_FIRST=0 TRIMTAB_SIM_SEEDS=2000 cargo test --release -p trimtab-rollout -- --ignored
-//! --nocapture generated::print`
+//! ```sh
+//! TRIMTAB_SIM_FIRST=0 TRIMTAB_SIM_SEEDS=2000 cargo test --release -p trimtab-rollout -- \
+//!     --ignored --nocapture generated::print
+//! ```
 
 mod examples;
 mod outcome;
@@ -28,7 +30,7 @@ const PAGE: &str = concat!(
     "/../../docs/internals/statistics.md"
 );
 const TABLE_HEADER: &str =
-    "| calls/s, about | 0.1 | 1 | 10 | 100 | 1,000 | all |\n|---|--:|--:|--:|--:|--:|--:|\n";
+    "| Approximate req/s | 0.1 | 1 | 10 | 100 | 1,000 | All |\n|---|--:|--:|--:|--:|--:|--:|\n";
 const COLUMNS: [Range<f64>; 6] = [
     0.0..0.3,
     0.3..3.0,
@@ -38,7 +40,7 @@ const COLUMNS: [Range<f64>; 6] = [
     0.0..1e4,
 ];
 
-/// No rule was tuned on these seeds.
+/// Held-out seeds for the published tables. The analysis was never tuned on them.
 const DOCS_SEEDS: Range<u64> = 1_000_000..1_002_000;
 
 struct Rollout {
@@ -47,7 +49,7 @@ struct Rollout {
     outcome: Outcome,
 }
 
-/// A row of the table: its name, the rollouts that it is about, and what it says of them.
+/// A table row: its label, a filter that selects rollouts, and the statistic to report.
 struct Row(&'static str, fn(&Rollout) -> bool, Measure);
 
 enum Measure {
@@ -59,19 +61,19 @@ enum Measure {
 const ROWS: &[Row] = {
     use Measure::{Median, Fraction};
     &[
-        Row("any rollout: a move back does lasting harm", |_| true, Fraction(|outcome| outcome.harmful_move.is_some())),
-        Row("nothing is broken: ships without a hold", Rollout::is_fault_free, Fraction(Outcome::has_shipped_without_a_hold)),
-        Row("nothing is broken: minutes until it ships", Rollout::is_fault_free, Median(|outcome| outcome.summary.shipped_at)),
-        Row("healthy release, whatever else is broken: rolled back", Rollout::has_healthy_release, Fraction(Outcome::is_rolled_back)),
-        Row("fails 30% or more from the start: ships", |rollout| rollout.has_error_rate(0.3..2.0), Fraction(Outcome::has_shipped)),
-        Row("fails 30% or more from the start: rolled back", |rollout| rollout.has_error_rate(0.3..2.0), Fraction(Outcome::is_rolled_back)),
-        Row("fails 30% or more from the start: harmed calls", |rollout| rollout.has_error_rate(0.3..2.0), Median(|outcome| Some(outcome.avoidable_harm))),
-        Row("fails 2% to 30% from the start: ships", |rollout| rollout.has_error_rate(0.02..0.3), Fraction(Outcome::has_shipped)),
-        Row("slow from the start, also in bursts: ships", Rollout::is_slow, Fraction(Outcome::has_shipped)),
-        Row("slow from the start, only in bursts: ships", Rollout::is_slow_in_bursts, Fraction(Outcome::has_shipped)),
-        Row("overloads a shared dependency: ends with all calls", Rollout::overloads_dependency, Fraction(|outcome| outcome.summary.shares.last() == Some(&100))),
-        Row("its fault begins later: ends with all calls", Rollout::breaks_later, Fraction(|outcome| outcome.summary.shares.last() == Some(&100))),
-        Row("the control breaks: ships", Rollout::has_broken_control, Fraction(Outcome::has_shipped)),
+        Row("A step back or rollback does lasting harm", |_| true, Fraction(|outcome| outcome.harmful_move.is_some())),
+        Row("Nothing is broken: ships without a hold", Rollout::is_fault_free, Fraction(Outcome::has_shipped_without_a_hold)),
+        Row("Nothing is broken: median minutes to ship", Rollout::is_fault_free, Median(|outcome| outcome.summary.shipped_at)),
+        Row("A healthy release is rolled back, whatever else is broken", Rollout::has_healthy_release, Fraction(Outcome::is_rolled_back)),
+        Row("Initial error rate of 30% or more: ships", |rollout| rollout.has_error_rate(0.3..2.0), Fraction(Outcome::has_shipped)),
+        Row("Initial error rate of 30% or more: rolled back", |rollout| rollout.has_error_rate(0.3..2.0), Fraction(Outcome::is_rolled_back)),
+        Row("Initial error rate of 30% or more: median requests harmed", |rollout| rollout.has_error_rate(0.3..2.0), Median(|outcome| Some(outcome.avoidable_harm))),
+        Row("Initial error rate of 2% to 30%: ships", |rollout| rollout.has_error_rate(0.02..0.3), Fraction(Outcome::has_shipped)),
+        Row("Slow from the start, steadily or in bursts: ships", Rollout::is_slow, Fraction(Outcome::has_shipped)),
+        Row("Slow from the start, only in bursts: ships", Rollout::is_slow_in_bursts, Fraction(Outcome::has_shipped)),
+        Row("Overloads a shared dependency: keeps all traffic", Rollout::overloads_dependency, Fraction(|outcome| outcome.summary.shares.last() == Some(&100))),
+        Row("Release goes bad later: keeps all traffic", Rollout::breaks_later, Fraction(|outcome| outcome.summary.shares.last() == Some(&100))),
+        Row("The old release breaks: the new one ships", Rollout::has_broken_control, Fraction(Outcome::has_shipped)),
     ]
 };
 
@@ -96,7 +98,7 @@ impl Rollout {
         }
     }
 
-    /// The fault that the canary has from its start.
+    /// Returns the canary's fault if it's present from the start of the rollout.
     fn first_fault(&self) -> Option<&Fault> {
         self.service
             .fault
@@ -178,10 +180,10 @@ impl Measure {
     }
 }
 
-/// With `TRIMTAB_BLESS=1`, it writes the table.
+/// Set `TRIMTAB_BLESS=1` to update the tables.
 #[test]
 #[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
-fn table_in_the_docs_is_that_of_the_generated_services() {
+fn docs_tables_match_the_generated_services() {
     let rollouts = run_all(DOCS_SEEDS, &Plan::default());
     let scripts = run_all(DOCS_SEEDS, &bake_for(600));
 
@@ -201,7 +203,7 @@ fn compare_with_docs(head: &str, table: &str) {
 }
 
 #[test]
-#[ignore = "for work on the judge"]
+#[ignore = "run manually when tuning canary analysis"]
 fn print_each_rollout() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let first = number("TRIMTAB_SIM_FIRST", 0);

@@ -1,11 +1,11 @@
-//! The promises of canary analysis. Each simulation checks them after each move.
+//! Canary analysis guarantees, which every simulation checks after each move.
 
 use trimtab_proto::v1::{CanaryAnalysis, Metric, SignalResult, SignalVerdict};
 use trimtab_registry::rollout::{Cause, Plan, Rollout, State};
 use trimtab_registry::state::Registry;
 use trimtab_rollout::stored_checkpoint;
 
-/// Checks a move of the leader from `before` to `after`, with the verdict that it has stored.
+/// Checks the leader's move from `before` to `after` against the verdicts stored with it.
 pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
     let services = stored_checkpoint(after).services.into_iter();
     let verdicts = Vec::from_iter(services.filter_map(|service| service.analysis));
@@ -18,13 +18,13 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
     let is_lower = after.state == State::RolledBack || after.position() < before.position();
     assert!(
         !(is_lower && is_control_worse),
-        "a worse control got calls. {}",
+        "traffic shifted to a worse control. {}",
         context()
     );
     let is_higher = after.position() > before.position();
     assert!(
         !(is_higher && is_canary_worse) || is_control_worse,
-        "a worse canary got calls. {}",
+        "traffic shifted to a worse canary. {}",
         context()
     );
 
@@ -40,7 +40,7 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
         );
     }
 
-    // Above the bake, the canary may be worse only because it has more load.
+    // Above the bake's share, the canary may only look worse because it's under more load.
     let is_above_bake = after.step > Some(after.plan.bake_step());
     let is_exempt =
         is_control_worse || after.plan.report_only || after.has_shipped || is_above_bake;
@@ -64,13 +64,13 @@ pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
     }
 }
 
-/// The signal `service` is about both releases together.
+/// Returns whether any signal failed other than `service`, which covers both releases.
 fn has_worse_canary(verdict: &CanaryAnalysis) -> bool {
     let mut signals = verdict.signals.iter();
     signals.any(|signal| signal.verdict() == SignalVerdict::Fail && signal.name != "service")
 }
 
-/// Whether a value that covers all requests is beyond its threshold, and no outlier explains that.
+/// Returns whether an overall metric exceeds its threshold without an outlier to explain it.
 fn exceeds_threshold(signal: &SignalResult, plan: &Plan) -> bool {
     let must_wait = |metric: &Metric| match signal.name.as_str() {
         // A bake can't resolve less than half a percentage point.

@@ -1,4 +1,4 @@
-//! Rollouts while leaders change, and while replicas restart or do not answer.
+//! Tests for rollouts during leader changes, replica restarts and missed polls.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use trimtab_registry::rollout::{Action, Plan};
 
 use crate::world::{HEALTHY, Release, World, with_latency};
 
-/// The calls to the canary that the current step has judged.
+/// Returns the number of canary requests analyzed in the current step.
 fn analyzed_requests(world: &World) -> u64 {
     let checkpoint = world.controller.checkpoint(world.log.rollout().id).unwrap();
     checkpoint.services[0]
@@ -33,7 +33,7 @@ fn new_leader_loses_at_most_a_minute_of_the_bake() {
 }
 
 #[test]
-fn new_leader_fills_the_window_of_latencies_before_the_step_passes() {
+fn new_leader_refills_the_latency_window_before_the_step_passes() {
     let mut world = baking_world();
     world.run(590);
     world.elect();
@@ -80,7 +80,7 @@ fn new_leader_keeps_the_evidence_and_the_hold() {
 }
 
 #[test]
-fn calls_count_once_when_a_replica_restarts_or_misses_a_poll() {
+fn requests_count_once_when_a_replica_restarts_or_misses_a_poll() {
     let mut world = baking_world();
     world.run(51);
     assert_eq!(analyzed_requests(&world), 2_500);
@@ -95,7 +95,7 @@ fn calls_count_once_when_a_replica_restarts_or_misses_a_poll() {
 }
 
 #[test]
-fn intervals_are_left_out_only_if_the_silent_replica_had_most_callers() {
+fn intervals_are_skipped_only_if_the_unresponsive_replica_had_most_callers() {
     for (replica, seconds) in [(0, 41), (1, 66)] {
         let mut world = World::new(Plan::default());
         world.run(20);
@@ -107,7 +107,7 @@ fn intervals_are_left_out_only_if_the_silent_replica_had_most_callers() {
 }
 
 #[test]
-fn control_is_torn_down_when_its_time_is_over_whichever_replica_leads() {
+fn teardown_timer_survives_a_leader_change() {
     let mut world = World::new(Plan {
         teardown_after_seconds: Some(600),
         ..Plan::default()
@@ -145,7 +145,7 @@ fn teardown_timer_skips_a_build_installed_under_the_old_name() {
 }
 
 #[test]
-fn step_begins_when_eureka_callers_follow() {
+fn step_waits_for_polling_callers() {
     let mut world = baking_world();
     let service = world.log.rollout().canaries[0].service.clone();
     world
@@ -158,7 +158,7 @@ fn step_begins_when_eureka_callers_follow() {
             .waits_for
             .unwrap()
             .message
-            .contains("callers that poll")
+            .contains("polling callers")
     );
     world.controller.await_callers(&world.log.registry, &[]);
     assert!((595..=605).contains(&world.run_to_next_stage()));

@@ -1,13 +1,13 @@
-//! Tests of the decisions about rollouts, with the real registry and simulated calls.
+//! Tests rollout decisions against the real registry state machine, using simulated traffic.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
-    reason = "what a test sets up must succeed; clippy knows test functions only"
+    reason = "test helpers may panic, but clippy only exempts test functions"
 )]
 #![allow(
     clippy::print_stdout,
-    reason = "with --nocapture, the simulations print their times"
+    reason = "the simulations print timings when run with --nocapture"
 )]
 
 mod bake;

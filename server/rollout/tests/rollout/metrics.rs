@@ -1,4 +1,5 @@
-//! Verdicts when the metrics of some instances are missing, or differ from the reports of callers.
+//! Tests for analysis of instance metrics, including ones that are missing or contradict load
+//! reports.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,16 +24,16 @@ use crate::findings::finding;
 use crate::registry::Log;
 use crate::run::{Run, Summary};
 
-/// What an instance counts in one interval.
+/// How much an instance's counters increase in one interval.
 #[derive(Clone, Copy)]
 struct Work {
     requests: f64,
-    /// Further calls, to a second route. They all fail.
+    /// Additional requests to a second route, all of which fail.
     failed: f64,
     seconds: f64,
     cpu: f64,
     compiler: f64,
-    /// A gauge.
+    /// A gauge, so this is the current value rather than an increase.
     threads: f64,
 }
 
@@ -58,7 +59,7 @@ struct Bake {
     reported: ServiceLoad,
 }
 
-/// A registry in which each instance of v1 and v2 names an endpoint.
+/// Returns a registry in which every v1 and v2 instance has a metrics endpoint.
 fn with_metrics(instances: usize) -> Log {
     let mut log = Log::new(&[], instances);
     log.metadata = Metadata::new([("trimtab.metrics".into(), "/metrics".into())].into()).unwrap();
@@ -90,7 +91,10 @@ impl Bake {
         }
     }
 
-    /// `work` is that of both canaries, then of both controls. `None`: the scrape fails.
+    /// Scrapes and analyzes `intervals` intervals.
+    ///
+    /// `work` lists the two canary instances followed by the two control instances. `None` makes
+    /// that instance's scrape fail.
     fn run(&mut self, intervals: u32, work: [Option<Work>; 4]) -> &mut Bake {
         let (registry, rollout) = (&self.log.registry, self.log.rollout());
         for _ in 0..intervals {
@@ -143,7 +147,7 @@ impl Bake {
         self
     }
 
-    /// Adds gRPC clients: they report the calls and failures of v1 and v2, but no methods.
+    /// Adds gRPC clients, which report requests and errors for v1 and v2 but no per-method data.
     fn with_callers(mut self, requests: u64, errors: [u64; 2]) -> Bake {
         for (group, errors) in ["v1", "v2"].into_iter().zip(errors) {
             let load = Load {
@@ -197,7 +201,7 @@ fn failures_that_no_caller_reports_roll_back() {
     Bake::start()
         .run(20, canary(error_rate))
         .assert("error-rate", Fail, "500 for /b")
-        .assert("error-rate", Fail, "from the metrics of the instances");
+        .assert("error-rate", Fail, "on instance metrics");
 }
 
 #[test]
@@ -210,7 +214,7 @@ fn metrics_add_latencies_and_methods_to_the_reports_of_grpc_clients() {
         Bake::start()
             .with_callers(200, [0, 0])
             .run(25, canary(work))
-            .assert("latency", verdict, "from the metrics of the instances");
+            .assert("latency", verdict, "on instance metrics");
     }
     let one_route_fails = Work {
         requests: 99.0,
@@ -224,24 +228,24 @@ fn metrics_add_latencies_and_methods_to_the_reports_of_grpc_clients() {
 }
 
 #[test]
-fn calls_of_only_one_release_are_not_compared() {
+fn metrics_from_only_one_release_are_inconclusive() {
     Bake::start()
         .run(25, [Some(BASELINE), Some(BASELINE), None, None])
-        .assert("error-rate", Inconclusive, "v2 had 0 calls")
-        .assert("traffic", Inconclusive, "v1-1 cannot be read");
+        .assert("error-rate", Inconclusive, "v2 has received 0 requests")
+        .assert("traffic", Inconclusive, "to scrape instance v1-1");
 }
 
 #[test]
-fn instance_that_stops_answering_makes_the_step_wait() {
+fn failing_scrapes_make_the_step_wait() {
     let mut bake = Bake::start();
     bake.run(25, canary(BASELINE))
         .assert("cpu", Pass, "")
         .run(3, [None, Some(BASELINE), Some(BASELINE), Some(BASELINE)]);
-    bake.assert("traffic", Inconclusive, "v2-0 cannot be read");
+    bake.assert("traffic", Inconclusive, "to scrape instance v2-0");
 }
 
 #[test]
-fn calls_are_not_judged_if_the_counters_of_the_canary_keep_falling() {
+fn traffic_signal_is_skipped_if_canary_counters_keep_resetting() {
     let crashed = Work {
         requests: -50.0,
         cpu: -0.05,
@@ -251,11 +255,11 @@ fn calls_are_not_judged_if_the_counters_of_the_canary_keep_falling() {
     for _ in 0..12 {
         bake.run(1, canary(BASELINE)).run(1, canary(crashed));
     }
-    bake.assert("traffic", Skipped, "are not known");
+    bake.assert("traffic", Skipped, "are unavailable");
 }
 
 #[test]
-fn one_instance_whose_counters_fall_is_left_out() {
+fn instance_with_resetting_counters_is_excluded() {
     Bake::start()
         .run(
             25,
@@ -274,7 +278,7 @@ fn one_instance_whose_counters_fall_is_left_out() {
 }
 
 #[test]
-fn counter_is_worse_only_in_its_direction() {
+fn counter_only_fails_in_its_configured_direction() {
     let idle = Work {
         cpu: 0.0,
         ..BASELINE
@@ -292,14 +296,14 @@ fn counter_is_worse_only_in_its_direction() {
 }
 
 #[test]
-fn counter_that_no_release_has_does_not_pass() {
+fn missing_counter_is_skipped() {
     Bake::with_counters(&["must-not-fall=orders_total"])
         .run(25, canary(BASELINE))
-        .assert("counters", Skipped, "neither release has that counter");
+        .assert("counters", Skipped, "neither release exports the counter");
 }
 
 #[test]
-fn pool_that_has_filled_passes_before_a_short_bake_is_held() {
+fn thread_count_that_levels_off_passes_a_short_bake() {
     let full = canary(Work {
         threads: 80.0,
         ..BASELINE
@@ -309,7 +313,7 @@ fn pool_that_has_filled_passes_before_a_short_bake_is_held() {
         .run(10, full)
         .assert("resource-growth", Inconclusive, "threads")
         .run(7, full)
-        .assert("resource-growth", Inconclusive, "stopped rising")
+        .assert("resource-growth", Inconclusive, "leveled off")
         .run(8, full)
         .assert("resource-growth", Pass, "");
 }
@@ -317,9 +321,9 @@ fn pool_that_has_filled_passes_before_a_short_bake_is_held() {
 #[test]
 fn compiling_jvm_may_be_slower_only_by_its_extra_cpu_time() {
     for (compiler, seconds, verdict, text) in [
-        (0.2, 1.4, Skipped, "still compiles"),
-        (0.2, 2.0, Fail, "The threshold is 15.0 ms"),
-        (0.0, 1.4, Fail, "The threshold is 12.0 ms"),
+        (0.2, 1.4, Skipped, "still compiling"),
+        (0.2, 2.0, Fail, "threshold: 15.0 ms"),
+        (0.0, 1.4, Fail, "threshold: 12.0 ms"),
     ] {
         Bake::start()
             .run(
@@ -334,8 +338,10 @@ fn compiling_jvm_may_be_slower_only_by_its_extra_cpu_time() {
     }
 }
 
-/// A rollout with 20 calls a second that no caller reports. The canary counts the part `counted` of
-/// its calls. Without that part, its scrapes fail.
+/// Runs a rollout at 20 req/s with instance metrics but no load reports.
+///
+/// `counted` is the fraction of the canary's requests that appear in its metrics. If it's `None`,
+/// scraping the canary times out.
 fn without_reports(counted: Option<f64>, seed: u64) -> Summary {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut served = BTreeMap::<String, u64>::new();
@@ -368,7 +374,7 @@ fn without_reports(counted: Option<f64>, seed: u64) -> Summary {
 }
 
 #[test]
-fn canary_that_cannot_be_observed_or_loses_calls_is_held_at_its_first_step() {
+fn canary_that_cannot_be_observed_or_loses_requests_is_held_at_its_first_step() {
     let below_share = Has(finding!(Finding::BelowShare { .. }));
     let unreadable = Has(finding!(Finding::NoData(
         NoData::Scrape(ScrapeFailure::Unreadable(..))

@@ -1,4 +1,4 @@
-//! One rollout of a simulated service with random failures and latencies.
+//! Simulates a rollout for a service with random errors and latencies.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -20,7 +20,8 @@ use crate::run::{Moment, Run, Summary};
 const INTERVALS_PER_HOUR: f64 = 720.0;
 const INSTANCES: usize = 10;
 
-/// The most latencies that are drawn for a release in one interval. Each stands for several calls.
+/// Maximum latency samples per release, status and interval. One sample may represent several
+/// requests.
 const DRAWS_MAX: u64 = 250;
 
 static METHODS: LazyLock<Vec<String>> =
@@ -29,13 +30,13 @@ static METHODS: LazyLock<Vec<String>> =
 /// How the canary differs from its control, and what callers report.
 #[derive(Clone, Copy)]
 pub(crate) struct Case {
-    /// The further part of the calls that fail. It gets the canary's share and the minute, and
-    /// returns the parts of the canary and the control.
+    /// Maps the canary's share and the current minute to additional error rates, as
+    /// `[canary, control]`.
     pub(crate) error_rate: fn(f64, f64) -> [f64; 2],
     pub(crate) slowdown: f64,
     pub(crate) reports_latencies: bool,
     pub(crate) reports_instances: bool,
-    /// The minute until which a rollout that has shipped is still simulated.
+    /// Keeps simulating a completed rollout until this minute.
     pub(crate) monitored_until: f64,
 }
 
@@ -47,19 +48,21 @@ pub(crate) const IDENTICAL: Case = Case {
     monitored_until: 45.0,
 };
 
-/// About 0.1 % of its calls fail. Twice an hour a dependency fails, and each instance hangs every
-/// two hours. It has 20 methods of 10 to 200 ms, and the slow ones are rare. Their latencies are
-/// log-normal, with a sigma of 1. Each instance pauses for a second twice an hour.
+/// A service with a background error rate of about 0.1%.
+///
+/// On average, a dependency fails twice an hour, and each instance hangs every two hours and pauses
+/// for a second twice an hour. There are 20 methods with median latencies of 10 to 200 ms, and
+/// slower methods get less traffic. Latencies are log-normal with a sigma of 1.
 struct Service {
     random: SmallRng,
     case: Case,
-    /// The logarithm of the factor by which the usual failure rate has drifted.
+    /// Drift in the background error rate, as the natural log of its multiplier.
     drift: f64,
     outage: Episode,
     hangs: [[Episode; INSTANCES]; 2],
 }
 
-/// The part of the calls that fails for a reason that comes and goes.
+/// The current error rate from an intermittent fault.
 #[derive(Clone, Copy, Default)]
 struct Episode(f64);
 
@@ -76,7 +79,7 @@ impl Episode {
 }
 
 impl Service {
-    /// `requests` and `error_rate` are those of the canary and the control.
+    /// Generates one interval of load. Both arrays are ordered as `[canary, control]`.
     fn interval(&mut self, log: &Log, requests: [f64; 2], error_rate: [f64; 2]) -> ServiceLoad {
         self.drift = 0.96 * self.drift + self.random.random_range(-0.15..0.15);
         let outage = self.outage.advance(&mut self.random, 2.0, (0.02, 0.5));
@@ -114,7 +117,7 @@ impl Service {
                     );
                 }
             }
-            // Each report has the calls that are in flight at that moment.
+            // Each report is a point-in-time sample of in-flight requests.
             load.time_in_flight =
                 Duration::from_secs(binomial(&mut self.random, load.requests, 0.12 * slowdown));
             if self.case.reports_latencies {
@@ -127,7 +130,7 @@ impl Service {
         service
     }
 
-    /// Also adds the latencies to `load`.
+    /// Generates the per-method table for `load`, and records the same latencies in `load`.
     fn table(&mut self, load: &mut Load, slowdown: f64) -> Table {
         let (random, mut table) = (&mut self.random, Table::default());
         let has_pause = random.random_bool(2.0 * INSTANCES as f64 / INTERVALS_PER_HOUR);
@@ -174,7 +177,7 @@ impl Service {
     }
 }
 
-/// Draws the gaps between failures from the geometric distribution.
+/// Samples a binomial distribution by drawing geometrically distributed gaps between failures.
 fn binomial(random: &mut SmallRng, requests: u64, probability: f64) -> u64 {
     let mut left = requests as f64;
     for failed in 0..requests {
@@ -186,8 +189,10 @@ fn binomial(random: &mut SmallRng, requests: u64, probability: f64) -> u64 {
     requests
 }
 
-/// Runs a rollout with the default plan. Also returns the calls that the release has made fail or
-/// slower, until the minute `monitored_until`.
+/// Runs a rollout with the default plan.
+///
+/// Returns its summary and the number of requests that the release failed or slowed down before
+/// `monitored_until`.
 pub(crate) fn run(case: Case, requests_per_second: f64, seed: u64) -> (Summary, f64) {
     let mut service = Service {
         random: SmallRng::seed_from_u64(seed),

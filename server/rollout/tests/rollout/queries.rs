@@ -1,4 +1,4 @@
-//! Verdicts from the PromQL queries of a plan.
+//! Tests for verdicts based on a plan's PromQL queries.
 
 use std::time::Duration;
 
@@ -20,7 +20,9 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 type QueryResult = Result<[Option<f64>; 2], String>;
 
-/// Also returns the windows that were asked for. `respond` gets two noisy values near 1.
+/// Runs a rollout, and returns its summary and the queries it issued.
+///
+/// `respond` builds each query result from noisy `[canary, control]` values near 1.
 fn run(must_not_fall: bool, respond: fn([f64; 2]) -> QueryResult) -> (Summary, Vec<QueryTarget>) {
     let query = Query::new(PROMQL, MINUTE, must_not_fall).unwrap();
     let queries = Queries::from([("paid".to_owned(), query)]);
@@ -58,7 +60,10 @@ fn equal_values_pass_and_their_windows_do_not_overlap() {
     let (summary, requested) = run(true, |values| Ok(values.map(Some)));
     assert_outcome(&summary, State::Completed, 100, Text("queries"));
     assert!(
-        !summary.message.contains("no result in queries"),
+        !summary
+            .message
+            .split(". ")
+            .any(|sentence| sentence.starts_with("No data for") && sentence.contains("queries")),
         "{summary:?}"
     );
     assert!(requested.len() >= 10);
@@ -74,7 +79,7 @@ fn equal_values_pass_and_their_windows_do_not_overlap() {
 }
 
 #[test]
-fn value_is_worse_only_in_the_direction_of_its_query() {
+fn query_only_fails_in_its_configured_direction() {
     let falls: fn([f64; 2]) -> QueryResult = |[_, control]| Ok([Some(0.0), Some(control)]);
     let rises: fn([f64; 2]) -> QueryResult =
         |[canary, control]| Ok([Some(3.0 * canary), Some(control)]);
@@ -119,7 +124,7 @@ fn zero_for_both_releases_passes_only_if_the_value_must_not_rise() {
 }
 
 #[test]
-fn query_without_the_release_or_the_window_is_refused() {
+fn query_without_the_release_or_the_window_is_rejected() {
     for promql in ["up", "up[{{window}}]", "a{{release}}{{window}}{{group}}"] {
         assert!(Query::new(promql, MINUTE, true).is_err(), "{promql}");
     }
@@ -127,7 +132,7 @@ fn query_without_the_release_or_the_window_is_refused() {
 }
 
 #[test]
-fn bake_that_is_shorter_than_ten_windows_is_refused() {
+fn bake_that_is_shorter_than_ten_windows_is_rejected() {
     let queries = Queries::from([("paid".to_owned(), Query::new(PROMQL, MINUTE, true).unwrap())]);
     let is_accepted = |bake_seconds| {
         let plan = Plan {

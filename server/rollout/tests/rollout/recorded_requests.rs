@@ -1,9 +1,9 @@
-//! Verdicts from the recorded calls of published servers and libraries, behind Envoy.
+//! Replays traffic recorded from published servers and libraries running behind Envoy.
 //!
-//! Each file in `tests/releases/` has the calls of one rollout with two instances of each release,
-//! on a busy machine. Its columns are the second, the instance, the method, the status, whether the
-//! response was whole, its milliseconds, its bytes, and facts about its form. The canary of a file
-//! `bad-*` has a regression. That of `fix-*` repairs one, and that of `good-*` is a usual upgrade.
+//! Each file in `tests/releases/` covers one rollout on a busy machine, with two instances per
+//! release. The columns are time in seconds, instance, method, status, whether the response
+//! completed, latency in milliseconds, size in bytes and response features. The file name describes
+//! the canary: `bad-*` has a regression, `fix-*` fixes one, and `good-*` is a routine upgrade.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -31,7 +31,7 @@ use crate::run::{Moment, Run, Summary};
 
 const DATA_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases");
 
-/// What the rollback of each bad release must name.
+/// The expected rollback reason for each bad release.
 const CAUSES: [(&str, Expected); 6] = [
     ("bad-aiohttp-route", StatusIn("GET /invoices/*", 404)),
     ("bad-express-redirect", Has(mentions_sso_method)),
@@ -56,7 +56,7 @@ const CAUSES: [(&str, Expected); 6] = [
     ("bad-uvicorn-upload", ErrorStatus("503")),
 ];
 
-/// The calls of one recorded minute to v1 and to v2, each with its method and its traits.
+/// One recorded minute of requests to `[v1, v2]`, each as `(method, row, response features)`.
 type Minute = [Vec<(String, Row, String)>; 2];
 
 #[test]
@@ -105,8 +105,8 @@ fn check(seeds: u64) {
             Some((_, cause)) => summary.state != State::RolledBack || !cause.matches(summary),
             None => summary.state != State::Completed || summary.was_held(),
         }));
-        // This release fails 0.36 % of its calls, which is within the margin of the bake's proof.
-        // It ships in about one of five rollouts.
+        // This release's 0.36% error rate is within the margin that a bake allows, so it ships in
+        // about one rollout in five.
         let allowed = if name.starts_with("bad-uvicorn") {
             seeds.div_ceil(5)
         } else {
@@ -120,7 +120,8 @@ fn check(seeds: u64) {
     assert!(problems.is_empty() && files == 18, "{files}: {problems:#?}");
 }
 
-/// Draws the calls of both releases from the same minute, because the load of the machine changed.
+/// Runs a rollout on resampled traffic. Both releases draw from the same recorded minute, because
+/// the machine's load varied over time.
 fn run(minutes: &[Minute], seed: u64) -> Summary {
     let (mut random, mut caller) = (SmallRng::seed_from_u64(seed), Caller::new());
     let mut sampling = SmallRng::seed_from_u64(!seed);
@@ -142,7 +143,7 @@ fn run(minutes: &[Minute], seed: u64) -> Summary {
         .finish(0.0, |run, at| interval(&run.log, at))
 }
 
-/// A recorded body without the trait `UTF-8` was compressed, or was no text.
+/// Parses recorded response features. A body without `UTF-8` was either compressed or binary.
 fn features(recorded: &str, row: &Row) -> Features {
     let names = recorded
         .split(',')
@@ -157,7 +158,7 @@ fn features(recorded: &str, row: &Row) -> Features {
     }
 }
 
-/// The minutes in which each release had enough calls to draw from.
+/// Reads a recording, keeping the minutes in which both releases received at least 100 requests.
 fn read(path: &Path) -> Vec<Minute> {
     let text = io::read_to_string(GzDecoder::new(File::open(path).unwrap())).unwrap();
     let mut minutes = BTreeMap::<u64, Minute>::new();
@@ -181,7 +182,7 @@ fn read(path: &Path) -> Vec<Minute> {
             set: None,
             sums: Sums {
                 requests: 1,
-                // The recording has whole milliseconds.
+                // Recorded latencies are in whole milliseconds, so use the midpoint.
                 micros: 1_000 * number(ms) + 500,
                 body_micros: 0,
                 bytes: number(bytes),

@@ -1,12 +1,15 @@
-//! Verdicts from the recorded metrics of real Spring Boot, Go, Python and Node.js services.
+//! Replays metrics recorded from real Spring Boot, Go, Python and Node.js services.
 //!
-//! Each file in `tests/recordings/` has one instance: a column for each series, and a row for each
-//! scrape. An empty row is a failed scrape. The name has the exporter, the rate and the fault.
-//! `cases.tsv` names canary and control, and the metric that must stop the canary. A case with
-//! `known limit` has a fault that no signal can see, and its column `rule` says why. Such a canary
-//! ships, so the list shrinks when a signal improves. The JVMs were slow because their machine was
-//! busy. Where one recording stands for three instances, the calls of the releases are not
-//! those of equal shares. The column `ignore` then names the signal that depends on that.
+//! Each file in `tests/recordings/` covers one instance, with a column per series and a row per
+//! scrape. An empty row is a failed scrape. File names give the exporter, request rate and fault.
+//! The JVM recordings are slow because they were made on a busy machine.
+//!
+//! `cases.tsv` lists each case's canary, its control and the metric that must stop the canary:
+//!
+//! - `known limit` marks a fault that no signal detects, and the `rule` column explains why. These
+//!   canaries are expected to ship, so improving a signal means updating the list.
+//! - When one recording stands in for three instances, the request counts don't match an even
+//!   split. The `ignore` column lists the signal that this affects.
 
 use std::fs::{self, File};
 use std::io;
@@ -28,7 +31,7 @@ use crate::registry::Log;
 
 const DATA_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/recordings");
 
-/// The scrapes before the bake.
+/// Number of scrapes to skip because they precede the bake.
 const EARLIER_STEPS: usize = 36;
 
 #[test]
@@ -50,7 +53,7 @@ fn each_recorded_release_gets_its_verdict() {
             let is_correct = match required {
                 "shipped" | "known limit" => stopping.is_empty(),
                 "stopped" => stopping.iter().any(|signal| matches_rule(signal, rule)),
-                other => panic!("{other} is no verdict"),
+                other => panic!("unknown verdict {other}"),
             };
             (!is_correct).then(|| {
                 format!(
@@ -64,15 +67,15 @@ fn each_recorded_release_gets_its_verdict() {
 }
 
 #[test]
-fn verdict_says_why_the_cpu_is_not_judged() {
+fn verdict_explains_why_cpu_was_skipped() {
     for (recordings, reason) in [
         (
             ["j-spring-H-cpu-1", "j-spring-H-control-0"],
-            "JVM still compiles",
+            "JVM is still compiling",
         ),
         (
             ["d-prom-M-cpu-3", "d-prom-H-control-0"],
-            "0.3 times the calls",
+            "0.3x the control's traffic",
         ),
         (
             ["f-pyworkers-M-none-20", "f-py-M-control-0"],
@@ -102,13 +105,13 @@ fn matches_rule(signal: &SignalResult, rule: &str) -> bool {
         "cpu" => is_over("CPU"),
         "outgoing failed" => is_over("failed outgoing"),
         "counter" => is_over("orders_total"),
-        "share" => signal.message.contains("where its share was"),
-        "scrape" => signal.message.contains("cannot be read"),
+        "share" => signal.message.contains("but its share predicts"),
+        "scrape" => signal.message.contains("to scrape"),
         name => is_over(name),
     }
 }
 
-/// The verdict at the end of the recordings. No caller reports a call.
+/// Replays the `[canary, control]` recordings without load reports, and returns the final results.
 fn bake(names: [&str; 2]) -> Vec<SignalResult> {
     let recordings = names.map(|names| Vec::from_iter(names.split(' ').map(scrapes)));
     let mut log = Log::new(&[], 0);
@@ -121,7 +124,7 @@ fn bake(names: [&str; 2]) -> Vec<SignalResult> {
     log.start(Plan {
         steps: vec![5_000],
         bake_seconds: 5 * (end - EARLIER_STEPS) as u32,
-        // At 1 call/s, the bake would need more calls than some recordings have.
+        // At 1 req/s, some recordings contain fewer requests than a bake requires.
         if_no_data: IfNoData::Continue,
         counters: vec![r#"must-not-rise=orders_total{result="declined"}"#.to_owned()],
         ..Plan::default()

@@ -1,4 +1,4 @@
-//! A registry with rollouts from v1 to v2.
+//! A registry fixture for rollouts from v1 to v2.
 
 use std::sync::Arc;
 
@@ -22,10 +22,10 @@ use crate::guarantees;
 pub(crate) struct Log {
     pub(crate) registry: Registry,
     pub(crate) term: u64,
-    /// The number of instances of each group. Instance "v2-0" is in zone "z0".
+    /// Instances per group. They're spread over three zones, starting with "v2-0" in "z0".
     pub(crate) instances: usize,
     pub(crate) now_ms: u64,
-    /// Of the instances that register next.
+    /// The capacity, metadata and status to use for subsequent registrations.
     pub(crate) capacity: Capacity,
     pub(crate) metadata: Metadata,
     pub(crate) status: DeclaredStatus,
@@ -83,7 +83,7 @@ impl Log {
         Ok(outcome)
     }
 
-    /// The instances of a group of "s".
+    /// Returns the instances in one group of service "s".
     pub(crate) fn group(&self, name: &str) -> Vec<&Instance> {
         let instances = self
             .registry
@@ -98,7 +98,7 @@ impl Log {
         (0..self.instances).for_each(|number| self.register(service, group, number));
     }
 
-    /// Registers a new process. It replaces a process that has the same id.
+    /// Registers a new process, replacing any instance with the same ID.
     pub(crate) fn register(&mut self, service: &str, group: &str, number: usize) {
         let instance = InstanceSpec {
             id: format!("{group}-{number}").parse().unwrap(),
@@ -126,7 +126,7 @@ impl Log {
         }));
     }
 
-    /// Removes all instances of a group of "s".
+    /// Deregisters every instance in one group of service "s".
     pub(crate) fn empty(&mut self, group: &str) {
         (0..self.instances).for_each(|number| self.remove(&format!("{group}-{number}"), None));
     }
@@ -155,7 +155,7 @@ impl Log {
         }));
     }
 
-    /// Registers v1 and v2 of a further service, and gives v2 all calls.
+    /// Registers v1 and v2 of another service, and switches its traffic to v2.
     pub(crate) fn deploy_manually(&mut self, service: &str) {
         self.register_group(service, "v1");
         self.register_group(service, "v2");

@@ -1,4 +1,4 @@
-//! Simulates the calls of each case, and checks its verdict with several seeds.
+//! Simulates each scenario in `cases` with several seeds, and checks its verdict.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,7 +32,7 @@ fn each_healthy_release_gets_its_verdict() {
 }
 
 #[test]
-fn each_fault_of_the_whole_service_or_the_control_gets_its_verdict() {
+fn each_shared_or_control_fault_gets_its_verdict() {
     check(shared::CASES, SEEDS);
 }
 
@@ -44,7 +44,7 @@ fn each_release_gets_its_verdict_with_20_seeds() {
     }
 }
 
-/// With `--nocapture`, it prints the median time of each case.
+/// Checks each case's verdict, and prints its median duration (visible with `--nocapture`).
 fn check(cases: &[Case], seeds: u64) {
     let mut problems = Vec::new();
     for case in cases {
@@ -59,8 +59,9 @@ fn check(cases: &[Case], seeds: u64) {
                 .iter()
                 .filter(|summary| !is_correct(case, summary)),
         );
-        // This method has only about 12 calls to each release in the bake.
-        let allowed = if case.name.contains("0.2% of the calls") {
+        // Allow occasional misses for the rarest method, which only gets about 12 requests per
+        // release during the bake.
+        let allowed = if case.name.contains("0.2% of traffic") {
             seeds.div_ceil(10) as usize
         } else {
             0
@@ -110,12 +111,12 @@ fn run(case: &Case, seed: u64) -> Summary {
     })
 }
 
-/// The keys begin with whether they are about the canary.
+/// Generates a case's traffic. The `bool` in each map key is `true` for the canary.
 struct Service<'a> {
     case: &'a Case,
     random: SmallRng,
     earlier_requests: BTreeMap<(bool, usize), u64>,
-    /// The responses that have not ended.
+    /// Number of responses that never complete.
     open: BTreeMap<bool, u64>,
 }
 
@@ -175,7 +176,8 @@ impl Service<'_> {
             );
         }
         if 2 * case.instances > COUNTED_INSTANCES_MAX {
-            // Callers then name only the instances of failed calls.
+            // With this many instances, callers only report per-instance counts for failed
+            // requests.
             for own in load.instances.values_mut().flat_map(BTreeMap::values_mut) {
                 *own = Load::from_status(Status::ERROR, own.errors);
             }
@@ -189,8 +191,8 @@ impl Service<'_> {
     }
 }
 
-/// Adds the calls of a row, which all have the same latency, as the client crate and Envoy report
-/// them.
+/// Records `row` the way the client crate and Envoy would report it, giving each of its requests
+/// the same latency.
 pub(crate) fn count(service: &mut ServiceLoad, instance: &Instance, method: &str, row: Row) {
     let (group, latency) = (instance.group(), Duration::from_micros(row.sums.micros));
     service

@@ -1,4 +1,4 @@
-//! Verdicts about wrong responses with the status 200. The callers use the client crate's sampler.
+//! Tests for detecting bad responses that have status 200, using the client crate's sampler.
 
 use std::time::{Duration, Instant};
 
@@ -24,6 +24,9 @@ use crate::registry::Log;
 use crate::releases::count;
 use crate::run::{Moment, Run, Summary};
 
+/// The summary only includes this text if the `responses` signal passed.
+const RESPONSES_PASSED: Expected = Text("checked the headers, cookies and media type");
+
 const BASELINE: [&str; 5] = [
     "type json",
     "header etag",
@@ -32,7 +35,7 @@ const BASELINE: [&str; 5] = [
     "field price",
 ];
 
-/// One call to a service with three methods, and three instances of each release.
+/// A request to a service with three methods and three instances per release.
 struct Request {
     at: Moment,
     is_canary: bool,
@@ -57,7 +60,8 @@ impl Caller {
         Self { sampler, start }
     }
 
-    /// Reports a call, and perhaps a sample of its response. `random` is from 0 to 1.
+    /// Reports a request, along with its response features if it's sampled. `random` must be from 0
+    /// to 1.
     pub(crate) fn report(
         &mut self,
         (load, at): (&mut ServiceLoad, Moment),
@@ -168,7 +172,7 @@ fn run_with_elections(
     })
 }
 
-/// Each of some seeds must end in this state, for the expected reason.
+/// Asserts that the rollout ends in `state` for the expected reason, using three seeds.
 #[track_caller]
 fn check(
     ignore: &[&str],
@@ -195,7 +199,7 @@ fn check(
     summaries
 }
 
-/// Each seed must be rolled back for a lost feature. Both arguments are prefixes.
+/// Asserts a rollback due to a missing feature. `in_method` and `lost` are matched as prefixes.
 #[track_caller]
 fn check_missing_feature(in_method: &str, lost: &str, change: fn(&mut Request)) {
     let is_expected = finding!(Finding::Response(Response::MissingFeature { method, feature, .. })
@@ -206,7 +210,7 @@ fn check_missing_feature(in_method: &str, lost: &str, change: fn(&mut Request)) 
 }
 
 #[test]
-fn lost_header_is_named_with_its_method_before_the_bake() {
+fn missing_header_is_detected_before_the_bake() {
     let expected = Has(finding!(
         Finding::Response(Response::MissingFeature { method, feature, missing: Some(missing), .. })
             if method == "GET /b"
@@ -231,14 +235,14 @@ fn lost_header_is_named_with_its_method_before_the_bake() {
 }
 
 #[test]
-fn errors_with_the_status_200_are_rolled_back() {
+fn errors_with_status_200_cause_a_rollback() {
     check_missing_feature("GET /", "field ", |request| {
         request.drop_features_if(request.is_canary && request.draws[0] < 0.3, "field");
     });
 }
 
 #[test]
-fn fast_errors_with_the_status_200_are_rolled_back_although_the_control_fails_2_percent() {
+fn fast_errors_with_status_200_cause_a_rollback_despite_control_errors() {
     check_missing_feature("GET /", "field ", |request| {
         if request.is_canary && request.draws[0] < 0.3 {
             request.drop_features_if(true, "field");
@@ -250,13 +254,14 @@ fn fast_errors_with_the_status_200_are_rolled_back_although_the_control_fails_2_
 }
 
 #[test]
-fn lost_trait_causes_no_rollback_to_a_control_that_fails_often() {
+fn missing_feature_does_not_roll_back_to_a_failing_control() {
     check(
         &[],
         State::Held,
         NO_ROLLBACK_TO_FAILING_CONTROL,
         |request| {
-            // At a lower share, the canary has too few calls to prove that the control is worse.
+            // At lower shares, the canary gets too little traffic to show that the control is
+            // worse.
             request.drop_features_if(request.is_canary && request.at.share > 0.2, "header");
             if !request.is_canary && request.draws[0] < 0.2 {
                 request.row.status = Status::http(500);
@@ -265,8 +270,8 @@ fn lost_trait_causes_no_rollback_to_a_control_that_fails_often() {
     );
 }
 
-/// A migration breaks the control during the bake. It then answers as GraphQL does. Returns whether
-/// this call is one of those.
+/// Simulates a migration that breaks the control during the bake, making it return GraphQL-style
+/// errors with status 200. Returns whether this request is affected.
 fn break_control(request: &mut Request) -> bool {
     let is_broken = !request.is_canary && request.at.minute > 7.0;
     if is_broken {
@@ -277,8 +282,8 @@ fn break_control(request: &mut Request) -> bool {
 }
 
 #[test]
-fn errors_of_a_broken_control_do_not_become_its_usual_responses() {
-    check(&[], State::Completed, Text("responses"), |request| {
+fn broken_control_responses_do_not_become_the_baseline() {
+    check(&[], State::Completed, RESPONSES_PASSED, |request| {
         break_control(request);
     });
 }
@@ -302,7 +307,7 @@ fn canary_is_not_rolled_back_to_a_control_that_sends_errors_with_the_status_200(
 }
 
 #[test]
-fn new_leader_knows_that_the_control_has_lost_a_trait() {
+fn new_leader_remembers_that_the_control_is_missing_a_feature() {
     let change = |request: &mut Request| {
         break_control(request);
         if request.is_canary && request.at.minute > 9.0 && request.draws[0] < 0.05 {
@@ -318,7 +323,7 @@ fn new_leader_knows_that_the_control_has_lost_a_trait() {
 }
 
 #[test]
-fn canary_that_does_more_harm_than_a_lost_trait_of_the_control_is_rolled_back() {
+fn canary_is_rolled_back_if_worse_than_a_control_with_a_missing_feature() {
     let error_rate = finding!(Finding::Errors(Errors::Overall {
         fault: Fault::Failure,
         ..
@@ -352,7 +357,7 @@ fn rare_method_that_loses_a_field_is_rolled_back() {
 }
 
 #[test]
-fn renamed_field_is_found_although_some_lists_are_empty() {
+fn renamed_field_is_detected_even_though_some_lists_are_empty() {
     check_missing_feature("GET /a", "field price", |request| {
         request.drop_features_if(request.draws[0] < 1.0 / 6.0, "field");
         request.drop_features_if(
@@ -370,18 +375,18 @@ fn release_that_returns_only_empty_lists_is_rolled_back() {
 }
 
 #[test]
-fn identical_release_ships_although_most_lists_are_empty() {
-    check(&[], State::Completed, Text("responses"), |request| {
+fn identical_release_ships_even_though_most_lists_are_empty() {
+    check(&[], State::Completed, RESPONSES_PASSED, |request| {
         request.drop_features_if(request.draws[0] < 0.8, "field");
     });
 }
 
 #[test]
-fn new_field_and_header_are_shipped_and_the_message_says_what_was_not_looked_at() {
+fn added_features_ship_and_the_summary_says_what_was_checked() {
     let summaries = check(
         &[],
         State::Completed,
-        Text("The values in responses were not looked at"),
+        Text("Response values weren't checked"),
         |request| {
             request.features.extend(
                 ["field tax", "header link"]
@@ -393,7 +398,7 @@ fn new_field_and_header_are_shipped_and_the_message_says_what_was_not_looked_at(
     assert!(
         summaries[0]
             .message
-            .contains("by their headers, cookies and media type")
+            .contains("checked the headers, cookies and media type")
     );
 }
 
@@ -402,7 +407,7 @@ fn release_that_begins_to_compress_is_shipped() {
     check(
         &[],
         State::Completed,
-        Text("none of them by their fields"),
+        Text("No body fields were checked"),
         |request| {
             request.is_compressed = request.is_canary;
             request.row.sums.bytes /= if request.is_canary { 30 } else { 1 };
@@ -411,7 +416,7 @@ fn release_that_begins_to_compress_is_shipped() {
 }
 
 #[test]
-fn lost_field_is_found_although_some_callers_ask_for_compression() {
+fn lost_field_is_detected_even_though_some_callers_ask_for_compression() {
     check_missing_feature("GET /", "field price", |request| {
         request.is_compressed = request.draws[0] < 0.3;
         request.drop_features_if(request.is_canary, "field price");
@@ -419,7 +424,7 @@ fn lost_field_is_found_although_some_callers_ask_for_compression() {
 }
 
 #[test]
-fn body_that_was_not_read_does_not_count_as_one_with_the_field() {
+fn unread_bodies_are_excluded_from_field_rates() {
     let never_sent = finding!(Finding::Response(Response::MissingFeature { missing: Some(missing), .. })
         if missing.canary >= 0.995);
     check(&[], State::RolledBack, Has(never_sent), |request| {
@@ -429,11 +434,11 @@ fn body_that_was_not_read_does_not_count_as_one_with_the_field() {
 }
 
 #[test]
-fn method_with_another_status_is_named_as_not_compared() {
+fn method_with_a_different_status_is_reported_as_unchecked() {
     check(
         &[],
         State::Completed,
-        Text("No response of `GET /b` was compared"),
+        Text("Responses to `GET /b` weren't checked"),
         |request| {
             if request.is_canary && request.method == "GET /b" {
                 request.row.status = Status::http(304);
@@ -443,7 +448,7 @@ fn method_with_another_status_is_named_as_not_compared() {
 }
 
 #[test]
-fn ignored_field_or_method_is_shipped_and_hides_nothing_else() {
+fn ignoring_a_field_or_method_does_not_hide_others() {
     let loses_price: fn(&mut Request) = |request| {
         request.drop_features_if(
             request.is_canary && request.method == "GET /a",
@@ -453,13 +458,13 @@ fn ignored_field_or_method_is_shipped_and_hides_nothing_else() {
     check(
         &["responses:field price"],
         State::Completed,
-        Text("responses"),
+        RESPONSES_PASSED,
         loses_price,
     );
     check(
         &["responses:GET /a"],
         State::Completed,
-        Text("responses"),
+        RESPONSES_PASSED,
         loses_price,
     );
     let others = ["responses:field id", "responses:GET /b"];
@@ -469,7 +474,7 @@ fn ignored_field_or_method_is_shipped_and_hides_nothing_else() {
 }
 
 #[test]
-fn ignored_name_without_its_kind_is_refused() {
+fn ignored_feature_must_include_its_kind() {
     let is_accepted = |entry: &str| {
         let ignore = vec![entry.to_owned()];
         check_options(&Plan {
@@ -485,8 +490,8 @@ fn ignored_name_without_its_kind_is_refused() {
 }
 
 #[test]
-fn sticky_user_who_polls_another_format_does_not_decide() {
-    check(&[], State::Completed, Text("responses"), |request| {
+fn sticky_user_polling_another_format_does_not_affect_the_verdict() {
+    check(&[], State::Completed, RESPONSES_PASSED, |request| {
         request.row.set = Some((request.draws[1] * 10.0) as u8);
         if request.draws[0] < 0.3 {
             (request.is_canary, request.row.set) = (true, Some(0));
@@ -496,13 +501,14 @@ fn sticky_user_who_polls_another_format_does_not_decide() {
 }
 
 #[test]
-fn one_instance_that_loses_a_header_holds_the_rollout_and_is_named() {
+fn one_instance_that_loses_a_header_holds_the_rollout_and_is_reported() {
     check(&[], State::Held, Drain("v2-0"), |request| {
         request.drop_features_if(request.is_canary && request.instance == 0, "header");
     });
 }
 
-/// The shares of the optional traits are near the 90 % from which a trait is usual.
+/// Asserts that at most 1% of identical releases are stopped, even with optional features whose
+/// frequency is near the 90% cutoff for being expected.
 fn check_identical(requests_per_second: u32, seeds: u64) {
     let summaries = (0..seeds).into_par_iter().map(|seed| {
         run(requests_per_second, &["latency"], seed, |request| {
@@ -521,20 +527,20 @@ fn check_identical(requests_per_second: u32, seeds: u64) {
         .filter(|summary| summary.state != State::Completed || summary.was_held())
         .collect();
     println!(
-        "{} of {seeds} were stopped at {requests_per_second} calls/s",
+        "{} of {seeds} were stopped at {requests_per_second} req/s",
         stopped.len()
     );
     assert!(100 * stopped.len() as u64 <= seeds, "{stopped:#?}");
 }
 
 #[test]
-fn at_most_1_of_100_identical_releases_with_optional_traits_is_stopped() {
+fn at_most_1_of_100_identical_releases_with_optional_features_is_stopped() {
     check_identical(3, 100);
 }
 
 #[test]
 #[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
-fn at_most_10_of_1000_identical_releases_with_optional_traits_are_stopped() {
+fn at_most_10_of_1000_identical_releases_with_optional_features_are_stopped() {
     for requests_per_second in [3, 50] {
         check_identical(requests_per_second, 1_000);
     }

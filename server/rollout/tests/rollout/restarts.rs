@@ -1,4 +1,4 @@
-//! Instances that end without a drain.
+//! Tests for instances that exit without draining.
 
 use trimtab_load::rate::Fault;
 use trimtab_proto::v1::SignalVerdict;
@@ -8,8 +8,8 @@ use trimtab_rollout::finding::{Errors, Finding};
 use crate::findings::{all, finding};
 use crate::world::{HEALTHY, World, failing};
 
-/// Runs for 40 minutes. Each of these instances ends with its period in seconds, and is back after
-/// 3 s.
+/// Runs for 40 minutes. Each `(group, number, period)` instance crashes every `period` seconds and
+/// restarts 3 s later.
 fn with_crashes(crashes: &[(&str, usize, u32)]) -> World {
     let mut world = World::small(3, HEALTHY);
     for second in 4..2_400 {
@@ -46,7 +46,7 @@ fn crash_loop_is_rolled_back_with_its_count_and_exit_code() {
 }
 
 #[test]
-fn verdict_names_crashes_before_the_calls_that_they_made_fail() {
+fn verdict_lists_crashes_before_the_errors_they_caused() {
     let mut world = World::small(3, HEALTHY);
     world.run_to("progressing at 5000");
     world.log.remove("v2-0", Some(137));
@@ -65,7 +65,7 @@ fn verdict_names_crashes_before_the_calls_that_they_made_fail() {
 }
 
 #[test]
-fn crash_loop_of_one_instance_holds_the_rollout_and_is_named() {
+fn crash_loop_of_one_instance_holds_the_rollout_and_is_reported() {
     let world = with_crashes(&[("v2", 1, 20)]);
     assert!(world.stage().starts_with("held"), "{}", world.stage());
     world.assert_reason(finding!(Finding::Restarts { instances, .. }
@@ -73,13 +73,13 @@ fn crash_loop_of_one_instance_holds_the_rollout_and_is_named() {
 }
 
 #[test]
-fn restarts_that_the_control_has_too_are_no_evidence() {
+fn restarts_in_both_releases_do_not_count_against_the_canary() {
     let world = with_crashes(&[("v2", 0, 70), ("v2", 1, 110), ("v1", 0, 80), ("v1", 2, 100)]);
-    assert_eq!(world.stage(), "done at 9000");
+    assert_eq!(world.stage(), "completed at 9000");
 }
 
 #[test]
-fn one_event_is_no_bad_release_however_many_instances_it_ends() {
+fn single_crash_event_is_tolerated_even_across_instances() {
     for (instances, ended, away) in [(1, 1, 3), (1, 1, 50), (3, 2, 60)] {
         let mut world = World::small(instances, HEALTHY);
         world.run(400);
@@ -88,16 +88,16 @@ fn one_event_is_no_bad_release_however_many_instances_it_ends() {
         (0..ended).for_each(|number| world.log.register("s", "v2", number));
         assert_eq!(
             world.run_to_verdict(),
-            "done at 9000",
+            "completed at 9000",
             "{}",
             world.message()
         );
     }
 }
 
-/// Kubernetes keeps a Pod that has ended, and restarts it after 10 s, then 20 s, and so on.
+/// Simulates `CrashLoopBackOff`: the Pod stays registered and restarts after 10 s, 20 s and so on.
 #[test]
-fn pods_that_end_after_60_calls_and_restart_later_each_time_are_rolled_back() {
+fn pods_in_crash_loop_backoff_are_rolled_back() {
     let mut world = World::small(2, HEALTHY);
     for round in 0..6 {
         let mut requests = 0.0;

@@ -1,4 +1,4 @@
-//! How often each kind of release ships, in a service with random failures.
+//! Measures how often each kind of release ships when the service has random background errors.
 
 use std::fs;
 
@@ -13,31 +13,31 @@ const PAGE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../../docs/internals/statistics.md"
 );
-const TABLE_HEADER: &str = "| new release | 10 calls/s | 100 calls/s | 3,000 calls/s | harmed calls |\n\
+const TABLE_HEADER: &str = "| New release | 10 req/s | 100 req/s | 3,000 req/s | Requests harmed |\n\
                     |---|---|---|---|---|\n";
 const RATES: [f64; 3] = [10.0, 100.0, 3_000.0];
 
 const BAD_RELEASES: [(&str, Case); 7] = [
-    ("fails all calls", failing(|_, _| [1.0, 0.0])),
-    ("fails 2%", failing(|_, _| [0.02, 0.0])),
-    ("fails 0.4%", failing(|_, _| [0.004, 0.0])),
+    ("100% error rate", failing(|_, _| [1.0, 0.0])),
+    ("2% error rate", failing(|_, _| [0.02, 0.0])),
+    ("0.4% error rate", failing(|_, _| [0.004, 0.0])),
     (
-        "fails 30% from minute 20",
+        "30% error rate after 20 minutes",
         failing(|_, minute| [0.3 * f64::from(minute > 20.0), 0.0]),
     ),
     (
-        "overloads a shared database: both fail 5% from a share of 50%",
+        "Overloads a shared database at 50% of traffic: 5% errors in both releases",
         failing(|share, _| [0.05 * f64::from(share >= 0.5); 2]),
     ),
     (
-        "1.3 times as slow",
+        "30% higher latency",
         Case {
             slowdown: 1.3,
             ..IDENTICAL
         },
     ),
     (
-        "twice as slow, and callers report no latency",
+        "Double the latency, which callers don't report",
         Case {
             slowdown: 2.0,
             reports_latencies: false,
@@ -53,7 +53,7 @@ const fn failing(error_rate: fn(f64, f64) -> [f64; 2]) -> Case {
     }
 }
 
-/// The ends of so many rollouts, and the median of the calls that they have harmed.
+/// Runs `count` rollouts, and returns their summaries and the median number of requests harmed.
 fn runs(case: Case, rate: f64, count: u64) -> (Vec<Summary>, f64) {
     let seeds = (0..count).into_par_iter();
     let (summaries, harmed): (_, Vec<f64>) = seeds.map(|seed| run(case, rate, seed)).unzip();
@@ -104,7 +104,7 @@ fn at_most_3_of_100_identical_releases_with_20_methods_are_stopped() {
     assert!(stopped.len() <= 3, "{stopped:#?}");
 }
 
-/// Shows that the simulated service is noisy enough to test anything.
+/// Confirms that the simulated service is noisy enough for the other tests to be meaningful.
 #[test]
 fn identical_releases_are_rolled_back_if_callers_do_not_name_instances() {
     let case = Case {
@@ -115,10 +115,10 @@ fn identical_releases_are_rolled_back_if_callers_do_not_name_instances() {
     assert!((0..1_000).any(|seed| run(case, 100.0, seed).0.state == State::RolledBack));
 }
 
-/// With `TRIMTAB_BLESS=1`, it writes the table.
+/// Set `TRIMTAB_BLESS=1` to update the table.
 #[test]
 #[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
-fn table_in_the_docs_is_that_of_the_simulation() {
+fn docs_table_matches_the_simulation() {
     let row = |name: &str, case, count| {
         let all = RATES.map(|rate| runs(case, rate, count));
         let cells = all
@@ -131,7 +131,7 @@ fn table_in_the_docs_is_that_of_the_simulation() {
             .join(" / ");
         (format!("| {name} | {cells} | {harmed} |"), all)
     };
-    let (identical, all) = row("identical", IDENTICAL, 1_000);
+    let (identical, all) = row("Identical", IDENTICAL, 1_000);
     for (summaries, _) in all {
         let stopped = stopped(&summaries);
         assert!(

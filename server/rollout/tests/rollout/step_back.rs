@@ -1,4 +1,5 @@
-//! A rollout steps back while the whole service is worse, also after it has shipped.
+//! Tests for stepping back when the whole service degrades, including after the release has
+//! shipped.
 
 use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 use trimtab_registry::rollout::{Action, IfHeld, NotificationKind, Plan};
@@ -19,11 +20,11 @@ fn with_shared_database() -> World {
 fn shipped() -> World {
     let mut world = World::small(3, HEALTHY);
     world.run(1_200);
-    assert_eq!(world.stage(), "done at 9000");
+    assert_eq!(world.stage(), "completed at 9000");
     world
 }
 
-/// The shares to which the rollout has stepped back.
+/// Returns the target share of each step back so far.
 fn steps_back(world: &World) -> Vec<u32> {
     let all = world.log.rollout().notifications.clone().into_iter();
     all.filter(|change| change.kind == NotificationKind::SteppedBack)
@@ -32,7 +33,7 @@ fn steps_back(world: &World) -> Vec<u32> {
 }
 
 #[test]
-fn release_that_overloads_a_shared_database_is_held_at_its_first_step_whichever_replica_leads() {
+fn shared_database_overload_holds_the_rollout_across_leader_changes() {
     let mut world = with_shared_database();
     for _ in 0..18 {
         world.run(100);
@@ -42,16 +43,16 @@ fn release_that_overloads_a_shared_database_is_held_at_its_first_step_whichever_
         (world.stage(), steps_back(&world)),
         ("held at 100".into(), vec![100; 3])
     );
-    world.assert_message_contains("with v2 at 50%, the failure rate of all calls to s was 5.");
+    world.assert_message_contains("with v2 at 50%, the overall error rate of s was 5.");
 
-    // An operator's decision stands.
+    // Once an operator promotes the rollout, it no longer steps back.
     world.log.update_rollout(Action::Promote);
-    assert_eq!(world.run_to_verdict(), "done at 9000");
-    world.assert_message_contains("It has no result in service");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
+    world.assert_message_contains("No data for service");
 }
 
 #[test]
-fn step_begins_again_although_the_leader_has_not_seen_the_step_back() {
+fn step_restarts_even_if_the_leader_missed_the_step_back() {
     for has_new_leader in [false, true] {
         let mut world = World::small(3, HEALTHY);
         world.run_to("progressing at 5000");
@@ -76,20 +77,20 @@ fn step_begins_again_although_the_leader_has_not_seen_the_step_back() {
 }
 
 #[test]
-fn release_that_breaks_its_control_goes_on_and_people_are_told_once() {
+fn rollout_continues_and_notifies_once_if_the_control_breaks() {
     let mut world = World::small(3, HEALTHY);
     world.run_to("progressing at 2500");
     world.control = failing(0.1);
     assert_eq!(
         (world.run_to_verdict(), steps_back(&world)),
-        ("done at 9000".into(), vec![])
+        ("completed at 9000".into(), vec![])
     );
-    world.assert_message_contains("A rollback may do harm, because s v1 has no success in 10.");
+    world.assert_message_contains("Rolling back may be unsafe: s v1 has a non-success rate of 10.");
     assert_eq!(count(&world, NotificationKind::ControlDegraded), 1);
 }
 
 #[test]
-fn worse_control_of_one_service_and_worse_canary_of_another_hold_the_rollout_in_place() {
+fn rollout_is_held_if_one_service_has_a_bad_control_and_another_a_bad_canary() {
     let mut world = World::with_services(&["s", "t"], Plan::default());
     world.run_to("progressing at 5000");
     world.control = failing(1.0);
@@ -106,7 +107,7 @@ fn worse_control_of_one_service_and_worse_canary_of_another_hold_the_rollout_in_
 }
 
 #[test]
-fn fault_of_the_canary_that_grows_during_a_step_back_is_not_blamed_on_the_control() {
+fn worsening_canary_during_a_step_back_is_not_blamed_on_the_control() {
     let mut world = shipped();
     world.canary = failing(0.05);
     world.run_to("progressing at 9000");
@@ -123,7 +124,7 @@ fn fault_of_the_canary_that_grows_during_a_step_back_is_not_blamed_on_the_contro
     );
 }
 
-/// Both releases are like `burst` for a third of each minute.
+/// Makes both releases behave like `burst` for the first 20 s of every minute.
 fn run_with_bursts(world: &mut World, burst: Release, minutes: u32) {
     for (release, seconds) in (0..minutes).flat_map(|_| [(burst, 20), (HEALTHY, 40)]) {
         (world.canary, world.control) = (release, release);
@@ -137,7 +138,7 @@ fn count(world: &World, kind: NotificationKind) -> usize {
 }
 
 #[test]
-fn bursts_in_each_minute_step_back_and_hold_once() {
+fn recurring_bursts_cause_a_step_back_and_a_single_hold() {
     for burst in [failing(0.5), with_latency(600.0)] {
         let mut world = shipped();
         run_with_bursts(&mut world, burst, 60);
@@ -178,7 +179,7 @@ fn shipped_release_that_cannot_step_back_is_reported_once() {
         ..Plan::default()
     };
     let mut world = World::new(plan);
-    world.run_to("done at 9000");
+    world.run_to("completed at 9000");
     world.canary = failing(0.03);
     world.run_until(|world| {
         assert!(world.teardowns.is_empty());
@@ -189,7 +190,7 @@ fn shipped_release_that_cannot_step_back_is_reported_once() {
 }
 
 #[test]
-fn paused_canary_that_begins_to_fail_and_may_not_be_rolled_back_is_reported_once() {
+fn failing_paused_canary_notifies_once_with_report_only() {
     let mut world = World::new(Plan {
         report_only: true,
         ..Plan::default()
@@ -203,7 +204,7 @@ fn paused_canary_that_begins_to_fail_and_may_not_be_rolled_back_is_reported_once
 }
 
 #[test]
-fn outage_at_the_start_hides_no_bad_release() {
+fn initial_outage_does_not_hide_a_bad_release() {
     let mut world = World::small(3, failing(0.4));
     world.canary = failing(0.44);
     world.run(150);
@@ -213,14 +214,14 @@ fn outage_at_the_start_hides_no_bad_release() {
 
     let mut world = World::small(3, failing(0.4));
     world.control = HEALTHY;
-    world.run_to("done at 9000");
+    world.run_to("completed at 9000");
     world.run(200);
     world.canary = failing(0.1);
     world.run_to("rolled back at 5000");
 }
 
 #[test]
-fn one_outage_costs_only_time() {
+fn single_outage_only_delays_the_rollout() {
     for outage in [failing(0.2), with_latency(200.0)] {
         let mut world = shipped();
         (world.canary, world.control) = (outage, outage);
@@ -228,7 +229,7 @@ fn one_outage_costs_only_time() {
         (world.canary, world.control) = (HEALTHY, HEALTHY);
         assert_eq!(
             (world.run_to_verdict(), steps_back(&world)),
-            ("done at 9000".into(), vec![9_000])
+            ("completed at 9000".into(), vec![9_000])
         );
     }
 }
@@ -239,7 +240,8 @@ fn release_that_fails_from_minute_20_is_rolled_back() {
     world.elect();
     world.canary = failing(0.3);
     let seconds = world.run_until(|world| world.stage().starts_with("rolled back"));
-    // It steps back to 90% and to 50%, and waits a minute for late calls after each move.
+    // The rollout steps back to 90% and then 50%, waiting a minute for in-flight requests each
+    // time.
     assert!(seconds < 270, "{seconds}");
     assert_eq!(
         world
@@ -251,7 +253,7 @@ fn release_that_fails_from_minute_20_is_rolled_back() {
 }
 
 #[test]
-fn shipped_release_returns_to_all_calls_if_the_old_one_is_worse() {
+fn shipped_release_returns_to_full_traffic_if_the_control_is_worse() {
     let not_found = Release {
         client_errors: 1.0,
         ..HEALTHY
@@ -260,13 +262,13 @@ fn shipped_release_returns_to_all_calls_if_the_old_one_is_worse() {
         (
             failing(0.05),
             failing(1.0),
-            "s v1 has no success in 100.00%",
+            "s v1 has a non-success rate of 100.00%",
         ),
-        (failing(0.2), not_found, "s v1 has no success in 100.00%"),
+        (failing(0.2), not_found, "s v1 has a non-success rate of 100.00%"),
         (
             with_latency(100.0),
             with_latency(1_000.0),
-            "the mean latency of s v1",
+            "s v1 has a mean latency",
         ),
     ] {
         let mut world = shipped();
@@ -274,7 +276,7 @@ fn shipped_release_returns_to_all_calls_if_the_old_one_is_worse() {
         world.run(600);
         assert_eq!(
             (world.stage(), steps_back(&world)),
-            ("done at 9000".into(), vec![9_000])
+            ("completed at 9000".into(), vec![9_000])
         );
         let notifications = world.log.rollout().notifications.clone().into_iter();
         let warnings =
@@ -288,8 +290,8 @@ fn shipped_release_returns_to_all_calls_if_the_old_one_is_worse() {
 }
 
 #[test]
-fn shipped_release_stays_after_an_hour_or_a_promotion_and_without_a_control_or_a_fallback() {
-    let summaries: [fn(&mut World); 4] = [
+fn monitoring_ends_after_an_hour_on_promotion_or_if_stepping_back_is_impossible() {
+    let setups: [fn(&mut World); 4] = [
         |world| world.run(3_600),
         |world| world.log.update_rollout(Action::PromoteAll),
         |world| world.log.empty("v1"),
@@ -300,9 +302,9 @@ fn shipped_release_stays_after_an_hour_or_a_promotion_and_without_a_control_or_a
             })
         },
     ];
-    for summary in summaries {
+    for setup in setups {
         let mut world = shipped();
-        summary(&mut world);
+        setup(&mut world);
         world.canary = failing(0.3);
         world.run(300);
         assert!(steps_back(&world).is_empty() && !world.log.rollout().is_open());
@@ -317,11 +319,11 @@ fn rollout_is_held_if_the_control_is_too_small_for_a_step_back() {
     assert_eq!(world.run_to_verdict(), "held at 5000");
     world.assert_reason(clause!(Clause::StepBackBlocked(why)
         if matches!(&why[..], [Clause::Text(rejection)]
-            if rejection.starts_with("group v1"))));
+            if rejection.starts_with("s v1 is not ready"))));
 }
 
 #[test]
-fn step_back_after_shipping_is_promised_only_with_a_baseline() {
+fn monitoring_after_shipping_requires_a_baseline() {
     let is_promised = |world: &World| monitors_service(&stored_checkpoint(&world.log.rollout()));
     assert!(is_promised(&shipped()));
 
@@ -329,16 +331,16 @@ fn step_back_after_shipping_is_promised_only_with_a_baseline() {
         requests_per_second: 0.2,
         ..World::new(Plan::default())
     };
-    world.run_to("done at 9000");
+    world.run_to("completed at 9000");
     assert!(!is_promised(&world));
 }
 
 #[test]
-fn repair_ships_during_an_outage() {
+fn hotfix_ships_during_an_outage() {
     let mut world = World::small(3, failing(0.3));
     assert_eq!(
         (world.run_to_verdict(), steps_back(&world)),
-        ("done at 9000".into(), vec![])
+        ("completed at 9000".into(), vec![])
     );
 }
 
@@ -348,7 +350,7 @@ fn teardown_waits_while_the_service_gets_worse() {
         teardown_after_seconds: Some(300),
         ..Plan::default()
     });
-    world.run_to("done at 9000");
+    world.run_to("completed at 9000");
     world.run(280);
     world.canary = failing(0.3);
     world.run_until(|world| {
@@ -358,7 +360,7 @@ fn teardown_waits_while_the_service_gets_worse() {
 }
 
 #[test]
-fn outages_do_not_prolong_the_hour_after_shipping() {
+fn outages_do_not_extend_monitoring_after_shipping() {
     let mut world = shipped();
     for _ in 0..3 {
         (world.canary, world.control) = (failing(0.2), failing(0.2));
@@ -371,25 +373,25 @@ fn outages_do_not_prolong_the_hour_after_shipping() {
 }
 
 #[test]
-fn if_held_rollback_gives_no_calls_to_a_control_that_is_too_small() {
+fn if_held_rollback_does_not_overload_an_undersized_control() {
     let mut world = World::new(Plan {
         if_held: IfHeld::RollBack,
         ..Plan::default()
     });
     (0..5).for_each(|number| world.log.remove(&format!("v1-{number}"), None));
     assert_eq!(world.run_to_verdict(), "held at 2500");
-    world.assert_message_contains("cannot take all calls back");
+    world.assert_message_contains("could not handle a rollback");
 }
 
 #[test]
-fn verdict_of_the_bake_survives_a_step_back_from_90_percent() {
+fn bake_verdict_survives_a_step_back_from_90_percent() {
     let mut world = World::small(3, HEALTHY);
     world.run_to("progressing at 9000");
     world.shared_failures = |_| 0.05;
     world.run_to("progressing at 5000");
 
     world.shared_failures = |_| 0.0;
-    assert_eq!(world.run_to_verdict(), "done at 9000");
+    assert_eq!(world.run_to_verdict(), "completed at 9000");
     assert!(
         stored_checkpoint(&world.log.rollout()).services[0]
             .bake

@@ -1,4 +1,4 @@
-//! A controller with two replicas, whose callers make calls at exact rates.
+//! A fixture that runs the rollout controller against two replicas with deterministic traffic.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -20,22 +20,24 @@ use trimtab_rollout::{Controller, Decision, stored_checkpoint};
 
 use crate::registry::Log;
 
-/// How a release answers the calls of service "s". Other services are healthy.
+/// How a release of service "s" behaves. Other services' releases are always healthy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Release {
-    /// The parts of its calls that fail, and that get a client error.
+    /// Fraction of requests that fail.
     pub(crate) error_rate: f64,
+    /// Fraction of requests that return a client error.
     pub(crate) client_errors: f64,
-    /// Whether its first instance fails all calls.
+    /// Whether the first instance fails every request.
     pub(crate) has_dead_instance: bool,
-    /// The first calls of each instance that fail.
+    /// Number of requests that each instance fails on startup.
     pub(crate) cold_start_failures: f64,
-    /// The mean, and the part of it by which single calls differ at most.
+    /// Mean latency.
     pub(crate) latency_ms: f64,
+    /// Maximum relative deviation from the mean latency.
     pub(crate) spread: f64,
-    /// The streams that stay open.
+    /// Number of streams that stay open.
     pub(crate) streams: f64,
-    /// Whether it gets its share of the calls.
+    /// Whether callers can reach the release.
     pub(crate) is_reached: bool,
 }
 
@@ -69,11 +71,11 @@ pub(crate) struct Replica {
     pub(crate) process_id: u64,
     pub(crate) is_unresponsive: bool,
     dependencies: Dependencies,
-    /// By service, group and instance.
+    /// Keyed by service, group and instance. An empty instance ID holds the group's totals.
     totals: BTreeMap<(String, &'static str, String), Totals>,
 }
 
-/// Fractions of calls add up over the seconds.
+/// Cumulative counters, stored as floats so that fractional requests carry over between ticks.
 #[derive(Default)]
 struct Totals {
     requests: f64,
@@ -83,30 +85,30 @@ struct Totals {
     in_flight_millis: f64,
     latency_micros: f64,
     buckets: Vec<f64>,
-    /// The totals at the start of each second of the window, the oldest first.
+    /// Totals at the start of each second in the load window, oldest first.
     window: VecDeque<RequestTotals>,
 }
 
 pub(crate) struct World {
     pub(crate) log: Log,
     pub(crate) controller: Controller,
-    /// The callers use the second replica.
+    /// All callers report to the second replica.
     pub(crate) replicas: [Replica; 2],
     pub(crate) requests_per_second: f64,
     pub(crate) reports_latencies: bool,
-    /// Whether callers report the calls that did not reach their release.
+    /// Whether callers report requests that couldn't reach their intended release.
     pub(crate) reports_unreachable: bool,
-    /// Whether callers prove which service they belong to.
+    /// Whether callers are authenticated as the service they claim to be.
     pub(crate) are_callers_verified: bool,
-    /// The services that have an alarm.
+    /// Services with a firing alarm.
     pub(crate) alarms: AlarmsByService,
     pub(crate) canary: Release,
     pub(crate) control: Release,
-    /// The part of all calls that also fail, by the share of the canary.
+    /// Maps the canary's share to an additional error rate for both releases.
     pub(crate) shared_failures: fn(f64) -> f64,
     pub(crate) history: History,
     pub(crate) seconds: u32,
-    /// The groups whose teardown was decided in the last second.
+    /// Groups that the controller decided to tear down in the last tick.
     pub(crate) teardowns: Vec<String>,
     /// The reason for the last move that had one.
     pub(crate) reason: Reason,
@@ -123,15 +125,14 @@ impl World {
         world
     }
 
-    /// A service with 20 calls a second. It has had them for ten minutes, when a rollout with the
-    /// default plan starts.
+    /// Starts a default rollout for a service that has received 20 req/s for ten minutes.
     pub(crate) fn small(instances: usize, control: Release) -> Self {
         let mut world = Self::with_history(instances, control);
         world.log.start(Plan::default());
         world
     }
 
-    /// The same service without a rollout.
+    /// Creates the same service as [`Self::small`], without starting a rollout.
     pub(crate) fn with_history(instances: usize, control: Release) -> Self {
         let mut world = Self {
             requests_per_second: 20.0,
@@ -144,7 +145,7 @@ impl World {
         world
     }
 
-    /// Runs, and adds the calls to the history.
+    /// Runs for `seconds`, recording the traffic in the history.
     pub(crate) fn record(&mut self, seconds: u32) {
         for _ in 0..seconds / 5 {
             self.run(5);
@@ -177,7 +178,7 @@ impl World {
         self.controller = Controller::new(self.log.term);
     }
 
-    /// The state and the share, in the format "held at 2500".
+    /// Formats the rollout's state and share, as in "held at 2500".
     pub(crate) fn stage(&self) -> String {
         let rollout = self.log.rollout();
         format!("{} at {}", rollout.state, rollout.share())
@@ -197,7 +198,7 @@ impl World {
         assert!(is_expected(&self.reason), "{:?}", self.reason);
     }
 
-    /// The stored result of a signal of "s". When the rollout is done, that of the bake.
+    /// Returns a signal's stored result for "s", taken from the bake if the rollout has completed.
     pub(crate) fn signal(&self, name: &str) -> SignalResult {
         let rollout = self.log.rollout();
         let service = stored_checkpoint(&rollout).services.remove(0);
@@ -222,7 +223,7 @@ impl World {
         (0..seconds).for_each(|_| self.tick());
     }
 
-    /// Runs until the stage changes, and returns the seconds until then.
+    /// Runs until the stage changes, and returns the elapsed seconds.
     pub(crate) fn run_to_next_stage(&mut self) -> u32 {
         let stage = self.stage();
         self.run_until(|world| world.stage() != stage)
@@ -268,7 +269,7 @@ impl World {
         }
     }
 
-    /// Reports calls from a release, such as "s/v1", to another service.
+    /// Reports requests from a release, such as "s/v1", to another service.
     pub(crate) fn report(&mut self, from: &str, to: &str, requests: u64, errors: u64) {
         let source = Source {
             release: from.parse().ok(),
@@ -298,7 +299,7 @@ impl World {
         poll
     }
 
-    /// The control takes the calls that do not reach the canary.
+    /// Sends one second of traffic. Requests that can't reach the canary go to the control.
     fn send_requests(&mut self) {
         self.replicas[1]
             .totals
@@ -358,7 +359,7 @@ impl Totals {
         }
     }
 
-    /// Only the timed calls, as one method.
+    /// Reports all requests that have a recorded latency under a single method.
     fn methods(&self) -> Vec<MethodRequests> {
         let requests = self.buckets.iter().sum::<f64>() as u64;
         let counts = vec![RequestCount {
@@ -406,7 +407,7 @@ impl Replica {
         }
         let mut failed = 0.0;
         for (index, id) in instances.iter().enumerate() {
-            // Different offsets, so that the instances do not all fail in the same second.
+            // Stagger the instances so that they don't all fail in the same second.
             let new = || Totals {
                 errors: index as f64 / instances.len() as f64,
                 ..Totals::default()

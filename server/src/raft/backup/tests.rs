@@ -124,7 +124,7 @@ fn saved_state_can_be_read_and_an_invalid_one_is_rejected() {
     let mut newer = state.to_vec();
     newer.extend([2 << 3, SUPPORTED as u8 + 1]);
     let message = rejected(newer.into());
-    let found = format!("the cluster has version {}", SUPPORTED + 1);
+    let found = format!("cluster version {} is not supported", SUPPORTED + 1);
     assert!(message.contains(&found), "{message}");
     let message = rejected(state.slice(..state.len() - 1));
     assert!(message.contains("failed to decode"), "{message}");

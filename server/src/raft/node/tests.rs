@@ -493,7 +493,7 @@ fn unreadable_committed_entry_stops_the_replica() {
     assert!(matches!(stopped, FatalError::UnreadableEntry { .. }));
     let stopped = stopped.to_string();
     assert!(
-        stopped.contains("run the release that the other replicas run"),
+        stopped.contains("run the same release as the other replicas"),
         "{stopped}"
     );
 }

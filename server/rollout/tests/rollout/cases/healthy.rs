@@ -1,4 +1,4 @@
-//! Healthy releases in services that make them look bad.
+//! Scenarios in which a healthy canary could be mistaken for a bad one.
 
 use trimtab_load::rate::Fault;
 use trimtab_proto::requests::Status;
@@ -10,7 +10,7 @@ use super::{Case, MEDIAN_MS, case, with_user};
 use crate::findings::Expected::{self, Any, Drain, Has, Text};
 use crate::findings::finding;
 
-const PASSED: Expected = Text("it has passed in error-rate, success-rate, restarts, latency");
+const PASSED: Expected = Text("the canary passed error-rate, success-rate, restarts, latency");
 const FIRST_INSTANCE_FAILS: Expected = Has(
     finding!(Finding::Errors(Errors::InInstance { fault: Fault::Failure, instance, zone, .. })
         if instance.as_str() == "v2-0" && zone == "z0"),
@@ -20,25 +20,25 @@ const FIRST_INSTANCE_FAILS: Expected = Has(
 pub(crate) static CASES: &[Case] = &[
     Case {
         bucket: |draw, other| with_user(0, 0.05, draw, other),
-        ..case("one user gives up each call", Shipped, PASSED, |request| {
+        ..case("one user's requests all time out", Shipped, PASSED, |request| {
             request.status = Some(if request.draw < 0.05 { Status::TIMEOUT } else { Status::OK });
         })
     },
     Case {
         bucket: |draw, other| with_user(0, 0.1, draw, other),
-        ..case("one user begins to get 404", Shipped, PASSED, |request| request.respond_if(request.draw < 0.1 && request.at.minute > 0.0, 404))
+        ..case("one user starts getting 404s", Shipped, PASSED, |request| request.respond_if(request.draw < 0.1 && request.at.minute > 0.0, 404))
     },
     Case {
         bucket: |draw, other| with_user(0, 0.1, draw, other),
-        ..case("one user begins to get 429", Shipped, PASSED, |request| request.respond_if(request.draw < 0.1 && request.at.minute > 0.0, 429))
+        ..case("one user starts getting 429s", Shipped, PASSED, |request| request.respond_if(request.draw < 0.1 && request.at.minute > 0.0, 429))
     },
     Case {
         bucket: |draw, other| with_user(9_999, 0.6, draw, other),
-        ..case("one user has most calls, and fast ones", Shipped, PASSED, |request| request.slow_if(request.draw < 0.6, 0.25))
+        ..case("one user with fast requests dominates traffic", Shipped, PASSED, |request| request.slow_if(request.draw < 0.6, 0.25))
     },
     Case {
         bucket: |draw, other| with_user(0, 0.05, draw, other),
-        ..case("one user has slow calls", Shipped, PASSED, |request| request.slow_if(request.draw < 0.05, 15.0))
+        ..case("one user sends slow requests", Shipped, PASSED, |request| request.slow_if(request.draw < 0.05, 15.0))
     },
     Case {
         bucket: |draw, other| with_user(0, 0.2, draw, other),
@@ -47,7 +47,7 @@ pub(crate) static CASES: &[Case] = &[
             request.slow_if(is_from_user, 15.0);
         })
     },
-    case("answers 400 instead of 500", Shipped, PASSED, |request| {
+    case("returns 400 instead of 500", Shipped, PASSED, |request| {
         request.respond_if(request.draw < 0.03, if request.is_canary { 400 } else { 500 });
     }),
     case("adds ETags", Shipped, PASSED, |request| {
@@ -78,7 +78,7 @@ pub(crate) static CASES: &[Case] = &[
     },
     case("is identical, with 20 methods and rare downloads", Shipped, PASSED, |request| {
         request.method = (request.draw * 20.0) as u32;
-        // 10 to 200 ms. The square doubles the sigma.
+        // Medians range from 10 to 200 ms, and squaring doubles the log-normal sigma.
         request.ms = 10.0 * f64::from(request.method + 1) * (request.ms / MEDIAN_MS).powi(2);
         if request.other_draw() < 1.0 / 3_000.0 {
             (request.bytes, request.body_ms) = (20 << 20, 4_000.0);
@@ -105,17 +105,17 @@ pub(crate) static CASES: &[Case] = &[
     Case {
         instances: 2,
         extra_check: |summary| summary.minute < 17.0,
-        ..case("both releases answer 4% with 404", Shipped, PASSED, |request| request.respond_if(request.draw < 0.04, 404))
+        ..case("both releases return 404 for 4% of requests", Shipped, PASSED, |request| request.respond_if(request.draw < 0.04, 404))
     },
     Case {
         requests_per_second: |at| if at.shipped_for > Some(2.0) { 60.0 } else { 20.0 },
         extra_check: |summary| !summary.notifications.contains(&SteppedBack),
         monitored_until: 35.0,
-        ..case("ships, and a scanner asks for missing pages", Shipped, PASSED, |request| {
+        ..case("ships, then a scanner requests missing pages", Shipped, PASSED, |request| {
             request.respond_if(request.at.shipped_for > Some(2.0) && request.draw < 2.0 / 3.0, 404);
         })
     },
-    case("a tenth of the calls to both releases time out after 30 s", Shipped, PASSED, |request| {
+    case("10% of requests to both releases time out after 30 s", Shipped, PASSED, |request| {
         if (6.0..9.0).contains(&request.at.minute) && request.draw < 0.1 {
             request.status = Some(Status::TIMEOUT);
             request.is_canary = request.other_draw() < request.at.earlier_share;
@@ -123,7 +123,7 @@ pub(crate) static CASES: &[Case] = &[
     }),
     Case {
         extra_check: |summary| !summary.notifications.contains(&SteppedBack),
-        ..case("the control has a few long exports in the first step", Shipped, Text("it has passed in error-rate"), |request| {
+        ..case("the control has a few long exports in the first step", Shipped, Text("the canary passed error-rate"), |request| {
             if (0.2..0.3).contains(&request.at.minute) && request.assign_rare_method(0.04) {
                 request.ms = 120_000.0;
             }
@@ -135,13 +135,13 @@ pub(crate) static CASES: &[Case] = &[
     Case {
         requests_per_second: |at| if at.shipped_for.is_some_and(|minutes| (2.0..12.0).contains(&minutes)) { 60.0 } else { 20.0 },
         monitored_until: 40.0,
-        ..case("ships, and three times the calls overload it", Shipped, Any, |request| request.slow_if(request.load > 15.0, 12.0))
+        ..case("ships, then is overloaded by a 3x traffic spike", Shipped, Any, |request| request.slow_if(request.load > 15.0, 12.0))
     },
     Case {
         seconds_before: 20,
         extra_check: |summary| !summary.notifications.contains(&SteppedBack),
-        ..case("has long polls, and began 20 s ago", Shipped, Text("it has passed in error-rate"), |request| {
-            // The first polls end 25 s after the service has begun.
+        ..case("has long polls, and started 20 s ago", Shipped, Text("the canary passed error-rate"), |request| {
+            // The first polls complete 25 s after the service starts.
             if request.assign_rare_method(0.02 * f64::from(request.at.minute > 0.0)) {
                 request.ms = 25_000.0;
             }
@@ -162,10 +162,10 @@ pub(crate) static CASES: &[Case] = &[
         extra_check: |summary| summary.minute < 20.0,
         ..case("has 40 instances, and both releases fail 5%", Shipped, PASSED, |request| request.respond_if(request.draw < 0.05, 500))
     },
-    case("lessens an outage that began two minutes before", Shipped, PASSED, |request| {
+    case("mitigates an outage that started two minutes earlier", Shipped, PASSED, |request| {
         request.respond_if(request.at.minute > -2.0 && request.draw < if request.is_canary { 0.1 } else { 0.3 }, 500);
     }),
-    case("one machine fails each call", Held(1), FIRST_INSTANCE_FAILS, |request| {
+    case("one machine fails every request", Held(1), FIRST_INSTANCE_FAILS, |request| {
         request.respond_if(request.is_canary && request.instance == 0, 500);
     }),
     // After the third step back, only the stored message names the instance.
@@ -174,11 +174,11 @@ pub(crate) static CASES: &[Case] = &[
     }),
     Case {
         requests_per_second: |_| 10.0,
-        ..case("has a cold cache for 300 calls", Shipped, PASSED, |request| {
+        ..case("has a cold cache for 300 requests", Shipped, PASSED, |request| {
             request.slow_if(request.is_canary && request.earlier_requests < 300, 5.0);
         })
     },
-    case("is a JVM that compiles its code", Shipped, PASSED, |request| {
+    case("is a JVM that is still warming up", Shipped, PASSED, |request| {
         let requests = request.earlier_requests as f64;
         request.slow_if(request.is_canary, 1.0 + 50.0 / (1.0 + requests).powi(2) + 3.0 * (-requests / 250.0).exp());
     }),

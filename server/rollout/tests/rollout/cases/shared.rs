@@ -1,5 +1,5 @@
-//! Faults that no comparison of the canary with its control can explain: the whole service gets
-//! worse, or the control does.
+//! Scenarios in which the control or the whole service degrades, so comparing the two releases
+//! doesn't implicate the canary.
 
 use trimtab_registry::rollout::NotificationKind::ControlDegraded;
 use trimtab_registry::rollout::{IfHeld, Plan};
@@ -19,7 +19,7 @@ const CONTROL_WAS_WORSE: Expected =
     Has(clause!(Clause::StepBackBlocked(why) if *why == [Clause::ControlWasWorse]));
 const SERVICE_FAILS: Expected = Has(
     finding!(Finding::Service(Service::WorseThanBaseline { metric, .. })
-        if metric.name == "failure rate"),
+        if metric.name == "error rate"),
 );
 
 fn fail_tenant(request: &mut Request) {
@@ -59,7 +59,7 @@ pub(crate) static CASES: &[Case] = &[
     case("overloads a shared database after 5 minutes", Held(1), THIRD_STEP_BACK, |request| {
         request.respond_if(request.at.share >= 0.5 && request.at.at_share_for > 5.0 && request.draw < 0.1, 503);
     }),
-    case("makes a shared database slow", Held(1), Text("the mean latency of all calls"), |request| {
+    case("makes a shared database slow", Held(1), Text("the overall mean latency"), |request| {
         request.slow_if(request.at.share >= 0.5, 6.0);
     }),
     Case {
@@ -68,13 +68,13 @@ pub(crate) static CASES: &[Case] = &[
             request.respond_if(request.at.share == 1.0 && request.draw < 0.1, 503);
         })
     },
-    case("a job makes the service fail for 90 s in each 5 minutes", Held(1), Text("all calls"), |request| {
+    case("a job makes the service fail for 90 s every 5 minutes", Held(1), Text("the overall "), |request| {
         request.respond_if(request.at.minute.rem_euclid(5.0) > 3.5 && request.at.minute > 0.0 && request.draw < 0.3, 503);
     }),
     Case {
         extra_check: |summary| summary.shares.ends_with(&[100, 90, 100]) && summary.notifications.contains(&ControlDegraded),
         monitored_until: 45.0,
-        ..case("ships, a migration breaks the control, and a dependency is away", Shipped, CONTROL_WAS_WORSE, |request| {
+        ..case("ships, then a migration breaks the control and a dependency goes down", Shipped, CONTROL_WAS_WORSE, |request| {
             let minutes = request.at.shipped_for.unwrap_or(0.0);
             let is_unavailable = (3.0..5.0).contains(&minutes) || (12.0..14.0).contains(&minutes);
             request.respond_if(is_unavailable || !request.is_canary && minutes > 1.0, 500);
@@ -83,21 +83,21 @@ pub(crate) static CASES: &[Case] = &[
     Case {
         extra_check: never_lowers_the_share,
         plan: roll_back_if_held,
-        ..case("the control begins to fail each call at 50%", Shipped, Text("A rollback may do harm"), |request| {
+        ..case("the control starts failing every request at 50%", Shipped, Text("Rolling back may be unsafe"), |request| {
             request.respond_if(!request.is_canary && request.at.minute > 6.0, 500);
         })
     },
     Case {
         extra_check: never_lowers_the_share,
         plan: roll_back_if_held,
-        ..case("the control cannot read what the canary has cached", Shipped, Text("A rollback may do harm"), |request| {
+        ..case("the control cannot read what the canary has cached", Shipped, Text("Rolling back may be unsafe"), |request| {
             request.respond_if(!request.is_canary && request.draw < request.at.share / 2.0 && request.at.share > 0.1, 500);
         })
     },
     Case {
         extra_check: never_lowers_the_share,
         plan: roll_back_if_held,
-        ..case("the control answers 404 after a migration, and the canary fails 20%", Held(50), NO_ROLLBACK, |request| {
+        ..case("the control returns 404 after a migration, and the canary fails 20%", Held(50), NO_ROLLBACK, |request| {
             let is_migrated = request.at.minute > 6.0;
             request.respond_if(is_migrated && request.draw < 0.2, 500);
             request.respond_if(is_migrated && !request.is_canary, 404);

@@ -23,7 +23,7 @@ pub(super) struct Flags {
     pub(super) retry: bool,
 }
 
-/// What a job does next. A bake counts as two lines, so that a job can be cancelled during it.
+/// What a job does next. A bake counts as two lines, so that a job can be canceled during it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Line {
     Canary,

@@ -1,4 +1,4 @@
-//! One service whose builds are known to be good or bad, and the invariants of deploying them.
+//! Simulates a service with known good and bad builds, and checks deploy invariants.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -200,7 +200,7 @@ impl Team {
         assert!(Some(&share) <= bake.plan.steps.last());
     }
 
-    /// One interval of traffic. A bad build fails 30% of its requests.
+    /// Generates one interval of traffic. A bad build has a 30% error rate.
     fn serve(&mut self) -> ServiceLoad {
         let mut load = ServiceLoad::default();
         for name in self.serving() {

@@ -1,4 +1,4 @@
-//! Ordinary services for which the judge was once wrong, each with what must happen to it.
+//! Regression tests for ordinary services that canary analysis once got wrong.
 
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
 use trimtab_registry::rollout::{IfNoData, NotificationKind};
@@ -29,7 +29,7 @@ fn service(requests_per_second: f64) -> Service {
     }
 }
 
-/// A steady fault that begins at this minute of the rollout.
+/// Returns a continuous fault that starts `minute` minutes into the rollout.
 fn fault(location: FaultLocation, effect: Effect, minute: f64) -> Option<Fault> {
     Some(Fault {
         location,
@@ -76,7 +76,7 @@ fn peak_after_shipping_does_not_go_to_an_old_release_that_was_scaled_down() {
 }
 
 #[test]
-fn old_release_that_breaks_in_the_bake_does_not_get_the_calls_back() {
+fn control_that_breaks_during_the_bake_does_not_regain_traffic() {
     for requests_per_second in [0.5, 2.0, 10.0] {
         let service = Service {
             fault: fault(FaultLocation::Control, errors(0.3), 6.0),
@@ -87,7 +87,7 @@ fn old_release_that_breaks_in_the_bake_does_not_get_the_calls_back() {
 }
 
 #[test]
-fn release_that_fails_each_call_does_not_ship_with_one_call_a_minute() {
+fn broken_release_does_not_ship_at_one_request_per_minute() {
     let service = Service {
         if_no_data: IfNoData::Continue,
         fault: fault(FaultLocation::Canary, errors(1.0), 0.0),
@@ -97,7 +97,7 @@ fn release_that_fails_each_call_does_not_ship_with_one_call_a_minute() {
 }
 
 #[test]
-fn one_call_in_10_seconds_is_enough_for_both_verdicts() {
+fn one_request_every_10_seconds_is_enough_to_ship_or_roll_back() {
     check(&service(0.1), Outcome::has_shipped_without_a_hold);
 
     let broken = Service {
@@ -130,7 +130,7 @@ fn release_that_is_very_slow_for_3_seconds_in_each_minute_does_not_ship() {
 }
 
 #[test]
-fn healthy_release_ships_if_half_of_the_calls_are_long_streams() {
+fn healthy_release_ships_when_half_its_requests_are_streams() {
     let service = Service {
         streams: 0.5,
         ..service(20.0)
@@ -139,7 +139,7 @@ fn healthy_release_ships_if_half_of_the_calls_are_long_streams() {
 }
 
 #[test]
-fn healthy_quiet_release_ships_although_each_instance_fails_its_first_calls() {
+fn low_traffic_release_ships_despite_cold_start_errors() {
     let service = Service {
         cold_start_failures: Some(3),
         ..service(0.5)

@@ -1,4 +1,4 @@
-//! Runs the rollout of a generated service, and measures its moves by the true harm.
+//! Runs a generated service's rollout, and scores its moves by the harm they actually cause.
 
 use trimtab_registry::rollout::{Plan, State};
 
@@ -7,22 +7,23 @@ use super::traffic::{INTERVAL_SECONDS, Traffic};
 use crate::registry::Log;
 use crate::run::{Moment, Run, Summary};
 
-/// Each rollout is watched for this time. One that is still at work then gets up to three hours.
+/// How long each rollout is simulated. One that's still progressing gets up to three hours.
 const MINUTES: f64 = 60.0;
 
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) is_script: bool,
     pub(crate) summary: Summary,
-    /// The minute of a move back that clearly raised the harm, and that was not undone in time.
+    /// The minute of a step back or rollback that made things much worse and wasn't undone in time.
     pub(crate) harmful_move: Option<f64>,
-    /// The expected harmed calls of the first hour, beyond those of the better release alone.
+    /// Expected number of extra requests harmed in the first hour, compared with sending all
+    /// traffic to the better release.
     pub(crate) avoidable_harm: f64,
-    /// Whether a peak would have been too much for one release, before the canary had shipped.
+    /// Whether traffic exceeded 90% of one release's capacity before the canary shipped.
     pub(crate) was_overloaded: bool,
 }
 
-/// A move back that has clearly raised the harm.
+/// A step back or rollback that substantially increased the harm.
 struct HarmfulMove {
     minute: f64,
     earlier_share: f64,

@@ -1,7 +1,7 @@
-//! Draws a service and its fault from a seed.
+//! Generates a random service and its fault from a seed.
 //!
-//! These distributions were fixed before the judge was tuned on them. Do not narrow one to meet an
-//! aim: name the services that miss it in the docs.
+//! These distributions were chosen before canary analysis was tuned on them. Don't narrow one to
+//! meet a target; document which services miss the target instead.
 
 use std::ops::Range;
 
@@ -12,37 +12,38 @@ use trimtab_registry::rollout::IfNoData;
 #[derive(Clone, Debug)]
 pub(crate) struct Service {
     pub(crate) requests_per_second: f64,
-    /// The instances of each release at the start.
+    /// Initial number of instances per release.
     pub(crate) instances: usize,
-    /// The part of one release's capacity that all usual calls need.
+    /// Normal traffic as a fraction of one release's capacity.
     pub(crate) utilization: f64,
-    /// A machine is faster or slower than the average by up to this part.
+    /// Maximum relative deviation of a machine's speed from the average.
     pub(crate) speed_spread: f64,
-    /// The parts of the calls that usually fail, and that are usually redirected.
+    /// Background error rate.
     pub(crate) errors: f64,
+    /// Background redirect rate.
     pub(crate) redirects: f64,
-    /// The part of the calls that are streams, and their length.
+    /// Fraction of successful requests that are streams, each lasting about `stream_minutes`.
     pub(crate) streams: f64,
     pub(crate) stream_minutes: f64,
-    /// If it is set, all users are sticky, and one of them makes this part of the calls.
+    /// If set, all users are sticky and one of them sends this fraction of the traffic.
     pub(crate) heavy_user: Option<f64>,
-    /// If it is set, a new process is slow at first, and fails so many calls.
+    /// If set, new processes start out slow and fail this many requests.
     pub(crate) cold_start_failures: Option<u64>,
     pub(crate) autoscaler: Autoscaler,
     pub(crate) peak: Option<Peak>,
     pub(crate) fault: Option<Fault>,
-    /// For how long the registry has known its calls.
+    /// How much traffic history the registry has when the rollout starts.
     pub(crate) minutes_before: u64,
     pub(crate) if_no_data: IfNoData,
     /// The fraction of successful requests that normally take seconds instead of milliseconds.
     pub(crate) slow_requests: f64,
 }
 
-/// When the number of instances follows the load. The new release never gets smaller than at first.
+/// When instance counts scale with load. The canary never shrinks below its initial size.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Autoscaler {
     Never,
-    /// As the docs advise.
+    /// The setup that the docs recommend.
     AfterShipping,
     Always,
 }
@@ -57,9 +58,9 @@ pub(crate) struct Peak {
 pub(crate) struct Fault {
     pub(crate) location: FaultLocation,
     pub(crate) effect: Effect,
-    /// It is active for so many seconds of each minute. A steady fault has 60.
+    /// Seconds per minute that the fault is active, or 60 if it's continuous.
     pub(crate) seconds: f64,
-    /// They count from the start of the rollout.
+    /// When the fault is present, relative to the start of the rollout.
     pub(crate) minutes: Range<f64>,
 }
 
@@ -71,7 +72,8 @@ pub(crate) enum FaultLocation {
     Machine {
         is_canary: bool,
     },
-    /// Both releases, while the canary has at least this share. Above 0, the canary is the cause.
+    /// Affects both releases while the canary's share is at least `from_share`. A nonzero value
+    /// means that the canary causes the fault.
     Dependency {
         from_share: f64,
     },
@@ -79,9 +81,9 @@ pub(crate) enum FaultLocation {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Effect {
-    /// This part of the calls gets this status.
+    /// Returns `status` for `fraction` of requests.
     Errors { fraction: f64, status: u16 },
-    /// Each call takes so many times as long.
+    /// Multiplies every request's latency by this factor.
     Slowdown(f64),
 }
 
@@ -118,7 +120,8 @@ impl Service {
         }
     }
 
-    /// The calls that an instance can serve in a second. Even a quiet service has real machines.
+    /// Returns one instance's capacity in req/s, which is at least 1 even for a low-traffic
+    /// service.
     pub(crate) fn capacity(&self) -> f64 {
         (self.requests_per_second / self.instances as f64 / self.utilization).max(1.0)
     }

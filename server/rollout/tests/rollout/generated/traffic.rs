@@ -1,4 +1,4 @@
-//! The calls of a generated service, and the true harm that each share of the canary would do.
+//! Simulates a generated service's traffic, and computes the actual harm at any canary share.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -18,26 +18,26 @@ use crate::run::Moment;
 
 pub(super) const INTERVAL_SECONDS: f64 = 5.0;
 
-/// A call that takes twice its usual time or more is this part of the harm of a failed one.
+/// Harm from a request that takes at least twice as long as normal, where a failure counts as 1.
 const SLOW_HARM: f64 = 0.1;
 
-/// The calls of one instance, status and interval share at most so many draws of their latency.
-/// That saves time, and makes the latency of a busy service noisier than it would be.
+/// Maximum latency samples per instance, status and interval. This speeds up the simulation, but
+/// makes a busy service's latency noisier than in reality.
 const DRAWS_MAX: u64 = 16;
 
 /// The median latency of a service's slow requests.
 const SLOW_MEDIAN_MS: f64 = 3_000.0;
 
-/// As in Kubernetes, the autoscaler removes instances after five minutes. New ones need two.
+/// Autoscaler delays: five minutes to scale down, as in Kubernetes, and two to scale up.
 const SCALE_DOWN_INTERVALS: usize = 60;
 const SCALE_UP_INTERVALS: usize = 24;
 
 pub(super) struct Traffic<'a> {
     service: &'a Service,
     random: SmallRng,
-    /// The control, and the canary.
+    /// Ordered as `[control, canary]`.
     releases: [Release; 2],
-    /// The share from which the canary has the heavy user.
+    /// The heavy user moves to the canary once its share exceeds this value.
     heavy_bucket: f64,
 }
 
@@ -45,9 +45,9 @@ struct Release {
     group: &'static str,
     is_canary: bool,
     machines: Vec<Machine>,
-    /// The number of instances that the load of each recent interval has needed, the newest first.
+    /// Desired instance count for each recent interval, newest first.
     needed: VecDeque<usize>,
-    /// The open streams, by the interval in which they end.
+    /// Open streams, keyed by the interval in which they end.
     streams: BTreeMap<i64, Vec<(Instance, Row)>>,
     open_streams: u64,
     /// Other in-flight requests, by the interval in which they complete. They stay with this
@@ -60,10 +60,11 @@ struct Machine {
     requests: u64,
 }
 
-/// What an instance does with a call.
+/// How an instance currently responds to requests.
 struct Behavior {
-    /// The part of the calls that fail, and the part of the rest that wrongly gets 404.
+    /// Fraction of requests that fail.
     error_rate: f64,
+    /// Fraction of the remaining requests that incorrectly return 404.
     not_found: f64,
     slowdown: f64,
 }
@@ -94,7 +95,7 @@ impl<'a> Traffic<'a> {
         }
     }
 
-    /// The part of all calls that would be harmed at this moment, on average over a minute.
+    /// Returns the fraction of requests harmed at this moment, averaging bursts over a minute.
     pub(super) fn harm(&self, at: Moment) -> f64 {
         let active = self
             .service
@@ -113,7 +114,7 @@ impl<'a> Traffic<'a> {
         harmed / self.service.rate_at(at.minute)
     }
 
-    /// The parts of all calls that a release gets from the heavy user, and from all others.
+    /// Returns a release's share of total traffic, split into `[heavy user, everyone else]`.
     fn fractions(&self, release: &Release, share: f64) -> [f64; 2] {
         let heavy = self.service.heavy_user.unwrap_or(0.0);
         let has_heavy = (self.heavy_bucket < share) == release.is_canary;
@@ -125,15 +126,16 @@ impl<'a> Traffic<'a> {
         [heavy * f64::from(has_heavy), (1.0 - heavy) * share]
     }
 
-    /// The calls that each instance of a release gets in a second.
+    /// Returns a release's load per instance, in req/s.
     fn load(&self, release: &Release, at: Moment) -> f64 {
         let [heavy, others] = self.fractions(release, at.share);
         (heavy + others) * self.service.rate_at(at.minute) / release.machines.len() as f64
     }
 
-    /// `is_active` says whether the call falls into a burst of the fault.
+    /// Returns how a machine responds, either during a fault's burst (`is_active`) or between
+    /// bursts.
     fn behavior(&self, release: &Release, machine: usize, at: Moment, is_active: bool) -> Behavior {
-        // Calls queue as an instance nears its capacity, and it refuses those beyond it.
+        // Requests queue as an instance nears capacity, and any excess is rejected.
         let speed = release.machines[machine].speed;
         let utilization = self.load(release, at) / (self.service.capacity() * speed);
         let mut behavior = Behavior {
@@ -166,7 +168,7 @@ impl<'a> Traffic<'a> {
         behavior
     }
 
-    /// The calls that end in the next interval.
+    /// Simulates the next interval, and returns the requests that complete in it.
     pub(super) fn interval(&mut self, log: &Log, at: Moment) -> ServiceLoad {
         let now = (at.minute * 60.0 / INTERVAL_SECONDS).round() as i64;
         let second = (now as f64 * INTERVAL_SECONDS).rem_euclid(60.0);
@@ -205,7 +207,7 @@ impl<'a> Traffic<'a> {
         load
     }
 
-    /// The calls that begin at one instance within some seconds.
+    /// Generates the requests that arrive at one instance over `seconds`.
     fn requests(
         &mut self,
         side: usize,
@@ -278,7 +280,7 @@ impl<'a> Traffic<'a> {
         rows
     }
 
-    /// Lets the autoscaler act on the load of one interval.
+    /// Runs the autoscaler for one interval.
     pub(super) fn scale(&mut self, log: &mut Log, at: Moment) {
         let service = self.service;
         match service.autoscaler {
@@ -368,7 +370,7 @@ impl Machine {
         }
     }
 
-    /// How many times as long its next call takes, because its caches are still empty.
+    /// Returns the latency multiplier that cold caches apply to the next request.
     fn cold_start_factor(&self, service: &Service) -> f64 {
         match service.cold_start_failures {
             Some(_) => 1.0 + 4.0 * (-(self.requests as f64) / 5.0).exp(),
@@ -384,7 +386,7 @@ impl Behavior {
     }
 }
 
-/// Draws from the Poisson distribution: by Knuth's method, or for a large mean from the normal one.
+/// Samples a Poisson distribution using Knuth's method, or a normal approximation for large means.
 fn poisson(random: &mut SmallRng, mean: f64) -> u64 {
     if mean > 30.0 {
         return (mean + mean.sqrt() * normal(random)).round() as u64;

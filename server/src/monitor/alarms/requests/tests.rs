@@ -70,9 +70,9 @@ fn assert_failures(loads: [(&str, Load); 2], alarms: &[&str]) {
 
 #[test]
 fn alarm_reports_failing_release_and_error_rate() {
-    let alarm = "v44 fails 29.9% of its 609 calls, v41 0.0%. If v44 is the cause: \
-                 trimtab rollback catalog v44";
-    let of_all = "15.1% of the 1209 calls to catalog fail";
+    let alarm = "v44 has an error rate of 29.9% across 609 requests, compared with 0.0% for v41. \
+                 If v44 is the cause: trimtab rollback catalog v44";
+    let of_all = "15.1% of 1209 requests to catalog failed";
     assert_failures(
         [("v41", load(600, 0)), ("v44", load(609, 182))],
         &[alarm, of_all],
@@ -85,17 +85,18 @@ fn false_successes_neither_hide_failures_nor_blame_another_identity() {
     let (view, failing) = half_and_half([("v41", load(600, 300)), ("v44", load(600, 300))]);
     let (_, forged) = half_and_half([("v41", load(99_000, 0)), ("v44", load(99_000, 0))]);
     let reports = [("web", &failing), ("eve", &forged)];
-    let alarm = "50.0% of the 1200 calls to catalog fail. web reported 600 of the 600 failed calls";
+    let alarm = "50.0% of 1200 requests to catalog failed. web reported 600 of the 600 failed \
+                 requests";
     assert_eq!(texts(alarms_of(&view, &observed(&reports))), [alarm]);
 
     let (_, canary) = half_and_half([("v41", load(1_500, 45)), ("v44", load(1_500, 450))]);
     let (_, forged) = half_and_half([("v41", load(0, 0)), ("v44", load(100_000, 0))]);
     let reports = [("web", &canary), ("eve", &forged)];
     let alarms = texts(alarms_of(&view, &observed(&reports)));
-    assert!(alarms[0].starts_with("v44 fails 30.0%"), "{alarms:?}");
+    assert!(alarms[0].starts_with("v44 has an error rate of 30.0%"), "{alarms:?}");
 
     let (_, equal) = half_and_half([("v41", load(1_500, 30)), ("v44", load(1_500, 30))]);
-    for (errors, source) in [(0, "Only the reports of several"), (10, "eve reported 10")] {
+    for (errors, source) in [(0, "combined reports of several"), (10, "eve reported 10")] {
         let (_, forged) = half_and_half([("v41", load(20_000, 0)), ("v44", load(errors, errors))]);
         let reports = [("web", &equal), ("eve", &forged)];
         let alarms = texts(alarms_of(&view, &observed(&reports)));
@@ -106,10 +107,10 @@ fn false_successes_neither_hide_failures_nor_blame_another_identity() {
 #[test]
 fn service_wide_errors_raise_an_alarm() {
     let both = [("v41", load(600, 600)), ("v44", load(600, 600))];
-    assert_failures(both, &["all 1200 calls to catalog fail"]);
-    let alarm = "all 600 calls to catalog fail; 600 found no instance that callers reach";
+    assert_failures(both, &["all 1200 requests to catalog failed"]);
+    let alarm = "all 600 requests to catalog failed; 600 found no reachable instance";
     assert_failures([("v41", load(0, 0)), ("", load(600, 600))], &[alarm]);
-    let alarm = "30.0% of the 1200 calls to catalog fail";
+    let alarm = "30.0% of 1200 requests to catalog failed";
     assert_failures([("v41", load(600, 180)), ("v44", load(600, 180))], &[alarm]);
     assert_failures([("v41", load(9, 9)), ("v44", load(0, 0))], &[]);
     assert_failures([("v41", load(600, 24)), ("v44", load(600, 24))], &[]);
@@ -132,7 +133,7 @@ fn only_release_is_not_rolled_back_without_evidence_about_its_switch() {
     let view = Catalog::with(&[("v44", 1)]).view();
     let group = GroupName::parse("v44").expect("valid");
     let loads = [(Some(group), load(600, 60))].into();
-    let alarm = "10.0% of the 600 calls to catalog fail";
+    let alarm = "10.0% of 600 requests to catalog failed";
     assert_eq!(texts(alarms_of(&view, &observed(&[("", &loads)]))), [alarm]);
 }
 
@@ -141,7 +142,7 @@ fn unreachable_release_raises_split_mismatch() {
     let (view, loads) = half_and_half([("v41", load(600, 0)), ("v44", load(0, 0))]);
     let alarms = texts(shares(&view, &observed(&[("", &loads)])));
     let alarm = "v44 is receiving 0.0% of traffic but has a weight of 50.0%. Check for unreachable \
-         instances or callers with an outdated route";
+                 instances or callers with an outdated route";
     assert_eq!(alarms, [alarm]);
     let (view, loads) = half_and_half([("v41", load(330, 0)), ("v44", load(270, 0))]);
     assert_eq!(texts(shares(&view, &observed(&[("", &loads)]))), [""; 0]);
@@ -160,7 +161,7 @@ fn slow_release_is_compared_with_the_fastest() {
     let (view, loads) = half_and_half([("v41", took(2)), ("v44", took(100))]);
     let alarms = texts(alarms_of(&view, &observed(&[("", &loads)])));
     assert_eq!(alarms.len(), 1);
-    assert!(alarms[0].starts_with("v44 is slow: half of its calls take more than "));
+    assert!(alarms[0].starts_with("v44 has a median latency of "));
 }
 
 #[test]
@@ -180,7 +181,8 @@ fn client_errors_count_only_in_comparison() {
         ..load(600, 0)
     };
     assert_failures([("v41", rejected(400)), ("v44", rejected(420))], &[]);
-    let alarm = "v44 has no success in 100.0% of its 600 calls, v41 10.0%. If v44 is the cause: trimtab rollback catalog v44";
+    let alarm = "v44 has a non-success rate of 100.0% across 600 requests, compared with 10.0% for \
+                 v41. If v44 is the cause: trimtab rollback catalog v44";
     assert_failures([("v41", rejected(60)), ("v44", rejected(600))], &[alarm]);
 }
 
@@ -190,7 +192,8 @@ fn connection_failures_count_against_their_group() {
         unreachable: 300,
         ..Load::default()
     };
-    let alarm = "v44 fails 100.0% of its 300 calls, v41 0.0%; 300 found it unreachable. If v44 is the cause: trimtab rollback catalog v44";
+    let alarm = "v44 has an error rate of 100.0% across 300 requests, compared with 0.0% for v41; \
+                 300 couldn't reach v44. If v44 is the cause: trimtab rollback catalog v44";
     assert_failures([("v41", load(600, 0)), ("v44", unreachable)], &[alarm]);
 }
 
@@ -237,10 +240,11 @@ fn with_failing_instances(failing: &[(&str, u64)], forged: &[(&str, u64)]) -> Ve
 
 #[test]
 fn faulty_instance_is_named_and_its_release_is_not() {
-    let alarm = "instance v44-1 has 200 of the 201 failed calls of v44. The other instances are \
-         healthier, so drain this one: trimtab instance drain catalog v44-1";
+    let alarm = "instance v44-1 accounts for 200 of the 201 failed requests to v44. The other \
+                 instances are healthier, so drain this one: trimtab instance drain catalog \
+                 v44-1";
     let alarms = with_failing_instances(&[("v44-1", 200), ("v44-2", 1)], &[]);
-    assert_eq!(alarms, [alarm, "16.8% of the 1200 calls to catalog fail"]);
+    assert_eq!(alarms, [alarm, "16.8% of 1200 requests to catalog failed"]);
 }
 
 #[test]
@@ -299,7 +303,7 @@ fn bad_release_is_hidden_neither_by_a_faulty_instance_nor_by_a_false_report() {
         with_failing_instances(&with_faulty_control, &[]),
         with_failing_instances(&bad, &[("v44-0", 1_000_000)]),
     ] {
-        assert!(alarms[0].starts_with("v44 fails 10.0%"), "{alarms:?}");
+        assert!(alarms[0].starts_with("v44 has an error rate of 10.0%"), "{alarms:?}");
     }
 }
 
@@ -319,8 +323,8 @@ fn redirects_count_only_in_place_of_successes() {
         redirects: 300,
         ..load(600, 0)
     };
-    let alarm = "v44 has no success in 50.0% of its 600 calls, v41 0.0%. If v44 is the cause: \
-                 trimtab rollback catalog v44";
+    let alarm = "v44 has a non-success rate of 50.0% across 600 requests, compared with 0.0% for \
+                 v41. If v44 is the cause: trimtab rollback catalog v44";
     assert_failures([("v41", load(600, 0)), ("v44", redirects)], &[alarm]);
     let not_found = Load {
         client_errors: 300,
