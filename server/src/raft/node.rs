@@ -107,6 +107,7 @@ pub struct Replica {
     log_bytes_since_snapshot: u64,
     /// Ticks until any new entry is enough to trigger a snapshot.
     ticks_to_snapshot: usize,
+    needs_final_snapshot: bool,
 }
 
 /// A batch that was returned by `next_batch` and not yet completed by `saved`.
@@ -170,6 +171,7 @@ impl Replica {
             role_state,
             log_bytes_since_snapshot,
             ticks_to_snapshot: SNAPSHOT_TICKS,
+            needs_final_snapshot: false,
         };
 
         replica.set_membership(state.membership);

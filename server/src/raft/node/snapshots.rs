@@ -22,9 +22,9 @@ const LOG_SIZE_DIVISOR: u64 = 4;
 pub(super) const SNAPSHOT_TICKS: usize = ticks_in(Duration::from_secs(5 * 60));
 
 impl Replica {
-    /// Makes the periodic snapshot due now.
-    pub(in crate::raft) fn request_snapshot(&mut self) {
-        self.ticks_to_snapshot = 0;
+    /// Makes a snapshot due for shutdown, even if a follower is still receiving an older one.
+    pub(in crate::raft) fn request_final_snapshot(&mut self) {
+        self.needs_final_snapshot = true;
     }
 
     /// Returns the state to snapshot, if a snapshot is due.
@@ -36,6 +36,7 @@ impl Replica {
         let is_regular = new_entries >= self.snapshot_count && has_grown_enough;
         let is_periodic = self.ticks_to_snapshot == 0;
         let is_due = (is_regular || is_periodic) && !self.is_sending_snapshot()
+            || self.needs_final_snapshot
             || self.log_bytes_since_snapshot >= LOG_BYTES_MAX
             || self.node.store().needs_newer_snapshot();
 
@@ -98,6 +99,7 @@ impl Replica {
         );
         self.log_bytes_since_snapshot = log.bytes_after(index);
         self.ticks_to_snapshot = SNAPSHOT_TICKS;
+        self.needs_final_snapshot = false;
     }
 
     /// Processes a snapshot message whose state was already decoded by `read_message`. Decoding a

@@ -92,7 +92,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             self.replica.report_snapshot(ReplicaId(message.to), false);
         }
 
-        self.replica.request_snapshot();
+        self.replica.request_final_snapshot();
         self.due_snapshot_task()
     }
 
