@@ -88,7 +88,7 @@ fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
     let started = send(
         &runtime,
         &registry.address(leader),
-        |mut client| async move { client.get_revision(GetRevisionRequest {}).await },
+        |mut client| async move { client.get_revision(GetRevisionRequest::default()).await },
     );
     let started = runtime.block_on(started).unwrap().unwrap().revision;
     let options = |request_id: &str| ChangeOptions {

@@ -50,7 +50,7 @@ impl AdminClient {
 
         let current = cluster
             .call(request, Retry::ReadOnly, timeout, |channel| async move {
-                let query = wire::GetRevisionRequest {};
+                let query = wire::GetRevisionRequest::default();
                 routing(channel).get_revision(query).await
             })
             .await?;
@@ -107,7 +107,7 @@ impl AdminClient {
         let timeout = self.remaining_timeout(request, timeout)?;
         let read = |channel| async move {
             routing(channel)
-                .get_revision(wire::GetRevisionRequest {})
+                .get_revision(wire::GetRevisionRequest::default())
                 .await
         };
 

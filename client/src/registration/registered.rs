@@ -277,7 +277,8 @@ impl RegisteredInstance {
 /// Reads the current revision, which lets the registry reject a registration that arrives late.
 async fn current_revision(channel: ReplicaChannel) -> Result<Option<u64>, Status> {
     let mut routing = RoutingClient::new(channel);
-    match routing.get_revision(wire::GetRevisionRequest {}).await {
+    let request = wire::GetRevisionRequest { low_priority: true };
+    match routing.get_revision(request).await {
         Ok(response) => Ok(Some(response.get_ref().revision)),
         // Registering matters more than this protection, so a rejected read doesn't block it.
         Err(status) => match status.code() {

@@ -3151,7 +3151,10 @@ pub struct ForgetResponse {
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetRevisionRequest {}
+pub struct GetRevisionRequest {
+    #[prost(bool, tag = "1")]
+    pub low_priority: bool,
+}
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetRevisionResponse {

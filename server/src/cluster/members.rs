@@ -410,7 +410,7 @@ async fn check_not_superseded(
     let Some(started) = started else {
         return Ok(());
     };
-    cluster.raft.read_barrier().await?;
+    cluster.raft.operator_read_barrier().await?;
 
     let members = cluster.raft.status().borrow().members.clone();
     let registry = cluster.raft.registry();

@@ -22,7 +22,7 @@ enum UpgradeError {
 
 impl Cluster {
     pub(crate) async fn finalize_upgrade(&self) -> Result<FinalizeUpgradeResponse, Status> {
-        self.raft.read_barrier().await?;
+        self.raft.operator_read_barrier().await?;
         self.check_upgraded().map_err(|reason| {
             Status::failed_precondition(format!("cannot finalize the upgrade: {reason}"))
         })?;

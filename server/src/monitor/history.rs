@@ -9,11 +9,12 @@ use trimtab_registry::name::ServiceName;
 use crate::convert;
 use crate::errors::from_invalid;
 use crate::monitor::Monitor;
+use crate::raft::request::Priority;
 
 impl Monitor {
     /// Returns a revision that includes every acknowledged write.
-    pub(crate) async fn get_revision(&self) -> Result<GetRevisionResponse, Status> {
-        let revision = self.cluster.raft.revision().await?;
+    pub(crate) async fn get_revision(&self, priority: Priority) -> Result<GetRevisionResponse, Status> {
+        let revision = self.cluster.raft.revision(priority).await?;
         Ok(GetRevisionResponse { revision })
     }
 

@@ -271,8 +271,8 @@ impl Handle {
     }
 
     /// Returns a registry revision that includes every change acknowledged before the call.
-    pub async fn revision(&self) -> Result<u64, ProposeError> {
-        match timeout(REVISION_TIMEOUT, self.operator_read_barrier()).await {
+    pub async fn revision(&self, priority: Priority) -> Result<u64, ProposeError> {
+        match timeout(REVISION_TIMEOUT, self.barrier(priority)).await {
             Ok(result) => result,
             Err(_) => Err(self.unavailable()),
         }

@@ -14,8 +14,11 @@ use trimtab_proto::v1::{
 };
 
 use crate::api::Components;
+use crate::auth::access::Subject;
+use crate::auth::client_connection::ClientConnection;
 use crate::net::admission::quota::Quota;
 use crate::operations::principal::Principal;
+use crate::raft::request::Priority;
 
 #[derive(Debug)]
 pub(crate) struct RoutingService {
@@ -99,9 +102,20 @@ impl Routing for RoutingService {
 
     async fn get_revision(
         &self,
-        _request: Request<GetRevisionRequest>,
+        request: Request<GetRevisionRequest>,
     ) -> Result<Response<GetRevisionResponse>, Status> {
-        Ok(Response::new(self.components.monitor.get_revision().await?))
+        let client = ClientConnection::from_extensions(request.extensions())?;
+        let can_deploy = client.is_privileged()
+            || client.deployer_source.is_some()
+            || client.subject == Subject::Plaintext;
+        // Without TLS, only the request itself distinguishes an instance from an operator.
+        let priority = if !can_deploy || request.get_ref().low_priority {
+            Priority::Normal
+        } else {
+            Priority::High
+        };
+        let response = self.components.monitor.get_revision(priority).await?;
+        Ok(Response::new(response))
     }
 
     async fn get_route(

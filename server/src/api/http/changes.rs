@@ -20,6 +20,7 @@ use crate::api::Components;
 use crate::api::http::extract::{Change, Empty, Instance, millis};
 use crate::api::http::reads::JsonResult;
 use crate::net::admission::http_error::HttpError;
+use crate::raft::request::Priority;
 
 mod policy;
 
@@ -169,7 +170,7 @@ pub(crate) async fn policy(
     change: Change<Policy>,
 ) -> JsonResult<ShiftResponse> {
     // Catch up first, so that omitted settings are filled in from the latest policy.
-    components.monitor.get_revision().await?;
+    components.monitor.get_revision(Priority::High).await?;
     let service = change.service.clone();
     let current = components.monitor.get_route(GetRouteRequest { service })?;
 

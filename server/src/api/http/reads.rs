@@ -29,6 +29,7 @@ use crate::net::admission::http_error::HttpError;
 use crate::net::admission::quota::Quota;
 use crate::wall_clock;
 use crate::{convert, long_work};
+use crate::raft::request::Priority;
 
 const WAIT_MS_MAX: u64 = 3_600_000;
 
@@ -247,7 +248,7 @@ pub(crate) async fn acks(
 
     if query.revision.is_none() {
         // Catch up first, in case the latest change was made through another replica.
-        components.monitor.get_revision().await?;
+        components.monitor.get_revision(Priority::Normal).await?;
     }
     components.cluster.require_caught_up()?;
     let view = components.callers.applied_view(&service)?;

@@ -19,6 +19,7 @@ use super::super::request::COMMANDS_MAX;
 use super::super::testing::register;
 use super::recorder::{WAIT_TIMEOUT, wait_for_status};
 use super::single_replica::start_in;
+use crate::raft::request::Priority;
 
 /// Returns an expiry command with no leases.
 fn expire_leases() -> Command {
@@ -50,11 +51,13 @@ async fn full_queue_rejects_clients_but_admits_expiries_and_operators() {
         matches!(rejected, Err(ProposeError::Overloaded { .. })),
         "{rejected:?}"
     );
+    let rejected = handle.revision(Priority::Normal).await;
+    assert!(matches!(rejected, Err(ProposeError::Overloaded { .. })));
     let lessor = handle.clone();
     let expiry = tokio::spawn(async move { lessor.propose_expiry(&expire_leases()).await });
     // Poll both once so that they're enqueued while the queue is full.
     let mut change = pin!(handle.propose(Command::SetClusterVersion(SUPPORTED)));
-    let mut revision = pin!(handle.revision());
+    let mut revision = pin!(handle.revision(Priority::High));
     let early = (
         change.as_mut().now_or_never(),
         revision.as_mut().now_or_never(),
