@@ -144,6 +144,7 @@ struct CertificateInfo {
     ca_count: usize,
     /// When the issuing CA expires.
     ca_expires_at: String,
+    ca_expired: bool,
 }
 
 pub(crate) fn run(args: &CertArgs, global: &GlobalArgs, output: Output) -> Result<(), CliError> {
@@ -314,6 +315,7 @@ fn show(directory: &Path, output: Output) -> Result<(), CliError> {
             None => "none, unless the replicas have a --role-mapping for it".to_owned(),
         };
         let expired = if info.expired { " (EXPIRED)" } else { "" };
+        let ca_expired = if info.ca_expired { " (EXPIRED)" } else { "" };
         let valid_from = match &info.valid_from {
             Some(valid_from) => format!("starts     {valid_from} (NOT VALID YET)\n"),
             None => String::new(),
@@ -324,7 +326,7 @@ fn show(directory: &Path, output: Output) -> Result<(), CliError> {
         };
         format!(
             "directory  {}\nidentity   {}\nrole       {role}\n{valid_from}expires    \
-             {}{expired}\ntrusts     {cas} {}\n",
+             {}{expired}\ntrusts     {cas} {}{ca_expired}\n",
             info.directory, info.identity, info.expires_at, info.ca_expires_at
         )
     })
@@ -348,6 +350,7 @@ fn describe(directory: &Path) -> Result<CertificateInfo, CliError> {
             .then(|| format_time(loaded.valid_from())),
         ca_count: loaded.ca_count(),
         ca_expires_at: format_time(loaded.ca_not_after()),
+        ca_expired: loaded.ca_not_after() < credentials::now(),
     })
 }
 
