@@ -22,8 +22,8 @@ const PAST_RETENTION_SECS: u64 = 86_400;
 /// Maximum number of disconnected clients to remember. The oldest is evicted first.
 const PAST_CLIENTS_MAX: usize = 1_000;
 
-/// A disconnected client's address and what it used the connection for.
-pub type PastClient = (IpAddr, Vec<String>);
+/// A disconnected client's address, what it used the connection for, and its user agent.
+pub type PastClient = (IpAddr, Vec<String>, String);
 
 /// A cloneable handle to the set of open connections.
 #[derive(Clone, Debug, Default)]
@@ -101,7 +101,7 @@ impl OpenConnections {
 
         let now = credentials::now();
         let mut past = self.past();
-        past.insert((client.address.ip(), uses), now);
+        past.insert((client.address.ip(), uses, client.user_agent().to_owned()), now);
         if past.len() > PAST_CLIENTS_MAX {
             let oldest = past.iter().min_by_key(|(_, at)| **at);
             if let Some(oldest) = oldest.map(|(client, _)| client.clone()) {

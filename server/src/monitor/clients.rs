@@ -1,8 +1,7 @@
 //! Lists the clients of all replicas.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, HashSet};
-use std::net::IpAddr;
+use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 use trimtab_proto::internal::v1::{ListOwnClientsRequest, ListOwnClientsResponse};
@@ -10,6 +9,7 @@ use trimtab_proto::v1::{ConnectedClient, ListClientsRequest, ListClientsResponse
 
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
+use crate::auth::open_connections::PastClient;
 use crate::monitor::Monitor;
 use crate::raft::transport::query::SHORT_TIMEOUT;
 
@@ -27,7 +27,6 @@ impl Monitor {
 pub(crate) fn list_local(monitor: &Monitor, plaintext_only: bool) -> ListOwnClientsResponse {
     let connections = &monitor.net.connections;
     let mut clients: BTreeMap<_, ConnectedClient> = BTreeMap::new();
-    let mut seen = HashSet::new();
     let mut omitted = 0;
 
     let connected = connections
@@ -45,13 +44,6 @@ pub(crate) fn list_local(monitor: &Monitor, plaintext_only: bool) -> ListOwnClie
             "" => client.address.clone(),
             identity => identity.to_owned(),
         };
-
-        // Disconnected clients have no recorded version, so one that has reconnected would
-        // otherwise be listed twice.
-        let is_new = seen.insert((name.clone(), client.uses.clone()));
-        if client.connections == 0 && !is_new {
-            continue;
-        }
 
         let is_full = clients.len() >= CLIENTS_MAX;
         match clients.entry((name, client.uses.clone(), client.user_agent.clone())) {
@@ -107,10 +99,11 @@ fn message(client: &ClientConnection) -> ConnectedClient {
 }
 
 /// Builds the entry for a plaintext client that has disconnected.
-fn past(((address, uses), disconnected_at): ((IpAddr, Vec<String>), u64)) -> ConnectedClient {
+fn past(((address, uses, user_agent), disconnected_at): (PastClient, u64)) -> ConnectedClient {
     ConnectedClient {
         address: address.to_string(),
         uses,
+        user_agent,
         is_plaintext: true,
         disconnected_at,
         ..ConnectedClient::default()
