@@ -89,7 +89,7 @@ fn check_ignore(entry: &str) -> Result<(), Invalid> {
 fn is_method_or_feature(name: &str) -> bool {
     let kind = name.split_once(' ').map(|(kind, _)| kind);
     name.contains('/')
-        || matches!(name, method::OTHER | "utf-8")
+        || matches!(name, method::OTHER | "compression" | "utf-8")
         || matches!(kind, Some("header" | "cookie" | "type" | "field"))
 }
 

@@ -484,8 +484,8 @@ fn ignored_feature_must_include_its_kind() {
         .is_ok()
     };
     assert_eq!(
-        ["responses:price", "responses:field price"].map(is_accepted),
-        [false, true]
+        ["responses:price", "responses:field price", "responses:compression"].map(is_accepted),
+        [false, true, true]
     );
 }
 
