@@ -217,7 +217,10 @@ impl Bridge {
             .insert(FORWARDED_KEY.to_owned(), true.to_string());
 
         let body = serde_json::to_string(&Envelope { instance })?;
-        self.upstream.send(Method::POST, &app, body).await.map(drop)
+        match self.upstream.send(Method::POST, &app, body).await? {
+            Some(_) => Ok(()),
+            None => Err(format!("POST returned {}", StatusCode::NOT_FOUND).into()),
+        }
     }
 
     async fn poll_loop(&self) {
