@@ -342,7 +342,7 @@ impl ServeArgs {
             ("--allow-plaintext", self.allow_plaintext),
         ];
         match needs_tls.into_iter().find(|(_, is_set)| *is_set) {
-            Some((setting, _)) => Err(ConfigError::RequiresTls { setting }),
+            Some((setting, _)) => Err(ConfigError::Requires { setting, needed: "--tls" }),
             None => Ok(()),
         }
     }

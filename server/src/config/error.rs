@@ -20,8 +20,11 @@ pub enum ConfigError {
         value: String,
         rule: String,
     },
-    #[error("{setting} requires --tls")]
-    RequiresTls { setting: &'static str },
+    #[error("{setting} requires {needed}")]
+    Requires {
+        setting: &'static str,
+        needed: &'static str,
+    },
 }
 
 pub(crate) fn invalid(

@@ -59,11 +59,11 @@ impl TryFrom<String> for ServicePattern {
 impl EurekaSettings {
     /// Rejects settings that would have no effect because a required flag is missing.
     pub(crate) fn check(self, has_port: bool, has_tls: bool) -> Result<Self, ConfigError> {
-        let require = |setting: &'static str, needed: &str, is_present: bool| {
+        let require = |setting: &'static str, needed: &'static str, is_present: bool| {
             if is_present {
                 Ok(())
             } else {
-                Err(invalid(setting, "set", format!("requires {needed}")))
+                Err(ConfigError::Requires { setting, needed })
             }
         };
 
