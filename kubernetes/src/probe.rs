@@ -7,9 +7,14 @@ use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
+use tokio::time::sleep;
+
+/// Delay after an accept error, which may persist (for example, when out of file descriptors).
+const ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Serves the probe. Only returns if binding the port fails.
 pub(crate) async fn serve(address: Option<SocketAddr>, accepted: Arc<Notify>) -> io::Error {
@@ -19,7 +24,10 @@ pub(crate) async fn serve(address: Option<SocketAddr>, accepted: Arc<Notify>) ->
     accepted.notified().await;
     match TcpListener::bind(address).await {
         Ok(listener) => loop {
-            let _closed = listener.accept().await;
+            if let Err(error) = listener.accept().await {
+                tracing::warn!(%error, "failed to accept a probe connection");
+                sleep(ACCEPT_BACKOFF).await;
+            }
         },
         Err(error) => error,
     }
