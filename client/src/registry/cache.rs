@@ -19,7 +19,6 @@ use trimtab_client_core::watch::received_view::ReceivedView;
 use trimtab_client_core::watch::subscriptions::{Source, ViewState};
 use trimtab_proto::v1 as wire;
 
-use crate::error::Error;
 use crate::registry::subscriptions::SharedSubscriptions;
 
 /// How long to wait for the registry before using the cached view.
@@ -165,14 +164,13 @@ impl Cache {
         Some((state, modified.elapsed().unwrap_or_default()))
     }
 
-    fn read_file(&self, path: &Path, service: &str) -> Result<ViewState, Error> {
-        let malformed = |reason: String| Error::Malformed(format!("cached view: {reason}"));
-        let bytes = fs::read(path).map_err(|error| malformed(error.to_string()))?;
+    fn read_file(&self, path: &Path, service: &str) -> Result<ViewState, String> {
+        let bytes = fs::read(path).map_err(|error| error.to_string())?;
         let cached =
-            CachedView::decode(Bytes::from(bytes)).map_err(|error| malformed(error.to_string()))?;
+            CachedView::decode(Bytes::from(bytes)).map_err(|error| error.to_string())?;
 
         if cached.update.service != service {
-            return Err(malformed(format!("belongs to service {:?}", cached.update.service)));
+            return Err(format!("belongs to service {:?}", cached.update.service));
         }
         if !cached
             .endpoints
@@ -180,11 +178,11 @@ impl Cache {
             .any(|endpoint| self.endpoints.contains(endpoint))
         {
             let endpoints = cached.endpoints.join(", ");
-            return Err(malformed(format!("belongs to the registry at {endpoints}")));
+            return Err(format!("belongs to the registry at {endpoints}"));
         }
 
         Ok(ViewState::Present {
-            view: ReceivedView::decode(&cached.update)?,
+            view: ReceivedView::decode(&cached.update).map_err(|_| "the file is corrupt")?,
             checksum: cached.update.checksum,
             source: Source::Disk {
                 cluster: cached.cluster,
