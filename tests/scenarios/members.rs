@@ -19,7 +19,7 @@ use trimtab_proto::internal::v1::peer_client::PeerClient;
 use trimtab_proto::internal::v1::{IdentifyRequest, RaftRequest};
 use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
-use trimtab_proto::v1::{Instance, RegisterRequest, RemoveReplicaRequest};
+use trimtab_proto::v1::{Instance, PromoteReplicaRequest, RegisterRequest, RemoveReplicaRequest};
 use trimtab_registry::replica::ReplicaId;
 use trimtab_server::node::Node;
 use trimtab_tests::cluster::{Cluster, address_of};
@@ -531,4 +531,24 @@ async fn delayed_removal_is_rejected_after_a_newer_membership_change() {
     // Retries stay idempotent once the member is gone.
     let retried = client.remove_replica(delayed).await;
     assert!(!retried.expect("nothing to undo").into_inner().changed);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delayed_promotion_is_rejected_after_a_removal() {
+    let mut cluster = Cluster::start(1).await;
+    let started = cluster.register(1, "catalog", "v1", "a").await.revision;
+    cluster.reserve(2);
+    cluster.join(2).await;
+    let removed = cluster.operator_for(1).remove_replica(2, false).await;
+    assert!(removed.expect("the removal succeeds").changed);
+
+    let delayed = PromoteReplicaRequest {
+        id: 2,
+        started_at_revision: Some(started),
+        ..PromoteReplicaRequest::default()
+    };
+    let mut client = ClusterClient::new(cluster.channel(1));
+    let result = client.promote_replica(delayed).await;
+    let status = result.expect_err("the promotion predates the removal");
+    assert!(status.message().contains("overtaken"), "{status}");
 }

@@ -31,6 +31,10 @@ impl AdminClient {
         let (actor, reason) = self.author.clone();
         let request = wire::AddReplicaRequest {
             address: address.to_owned(),
+            started_at_revision: Some(
+                self.start_revision("AddReplica", MEMBERSHIP_TIMEOUT)
+                    .await?,
+            ),
             actor,
             reason,
         };
@@ -141,6 +145,10 @@ impl AdminClient {
         let request = wire::ReadmitReplicaRequest {
             id,
             address: address.unwrap_or_default().to_owned(),
+            started_at_revision: Some(
+                self.start_revision("ReadmitReplica", MEMBERSHIP_TIMEOUT)
+                    .await?,
+            ),
             actor,
             reason,
         };

@@ -5639,6 +5639,8 @@ pub struct AddReplicaRequest {
     pub actor: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "4")]
+    pub started_at_revision: ::core::option::Option<u64>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5714,6 +5716,8 @@ pub struct ReadmitReplicaRequest {
     pub actor: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "5")]
+    pub started_at_revision: ::core::option::Option<u64>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

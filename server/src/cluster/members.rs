@@ -252,6 +252,8 @@ async fn add(
     identity: Identity,
 ) -> Result<AddReplicaResponse, Status> {
     let (id, member) = identify_new_replica(&cluster, &request.address).await?;
+    check_not_removed_since(&cluster, "add", id, request.started_at_revision).await?;
+
     let address = member.address.clone();
     let add = Change::Add { id, member };
     let changed = change(&cluster, add, &request.actor, &request.reason, &identity).await?;
@@ -340,7 +342,9 @@ async fn promote(
     request: PromoteReplicaRequest,
     identity: Identity,
 ) -> Result<PromoteReplicaResponse, Status> {
+    let id = ReplicaId(request.id);
     let replacing = ReplicaId(request.replacing);
+    check_not_removed_since(&cluster, "promote", id, request.started_at_revision).await?;
     check_not_superseded(&cluster, replacing, request.started_at_revision).await?;
 
     // The leader can't replace itself, so step down and let its successor make the change.
@@ -349,7 +353,7 @@ async fn promote(
     }
 
     let promotion = Change::Promote {
-        id: ReplicaId(request.id),
+        id,
         replacing: ReplicaId::nonzero(request.replacing),
     };
     let changed = change(
@@ -420,6 +424,29 @@ async fn check_not_superseded(
     if has_changed && members.membership.get(id).is_some() {
         let what = format!("remove replica {id}");
         return Err(ProposeError::Rejected(Rejection::Overtaken { description: what }).into());
+    }
+    Ok(())
+}
+
+/// Rejects a delayed request that would undo a later removal of replica `id`.
+async fn check_not_removed_since(
+    cluster: &Cluster,
+    verb: &str,
+    id: ReplicaId,
+    started: Option<u64>,
+) -> Result<(), Status> {
+    let Some(started) = started else {
+        return Ok(());
+    };
+    cluster.raft.operator_read_barrier().await?;
+
+    let registry = cluster.raft.registry();
+    let was_removed = registry
+        .cluster_changes()
+        .any(|change| change.revision.0 > started && Change::is_removal_of(change, id));
+    if was_removed {
+        let description = format!("{verb} replica {id}");
+        return Err(ProposeError::Rejected(Rejection::Overtaken { description }).into());
     }
     Ok(())
 }

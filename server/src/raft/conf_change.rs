@@ -300,14 +300,19 @@ impl fmt::Display for Change {
                     None => Ok(()),
                 }
             }
-            Self::Remove { id, .. } | Self::RemoveDisk { id, .. } => {
-                write!(f, "remove replica {id}")
-            }
+            Self::Remove { id, .. } => write!(f, "remove replica {id}"),
+            Self::RemoveDisk { id, .. } => write!(f, "remove replica {id} for readmission"),
         }
     }
 }
 
 impl Change {
+    /// Returns whether a cluster history entry removed or replaced `id`, other than to readmit it.
+    pub(crate) fn is_removal_of(change: &ClusterChange, id: ReplicaId) -> bool {
+        change.description == format!("remove replica {id}")
+            || change.description.ends_with(&format!(", replacing {id}"))
+    }
+
     /// Runs the checks that don't depend on the current membership.
     pub(super) fn check(&self) -> Result<(), ChangeError> {
         match self {

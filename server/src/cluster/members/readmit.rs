@@ -10,7 +10,7 @@ use trimtab_proto::v1::{ReadmitReplicaRequest, ReadmitReplicaResponse};
 use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::text::Identity;
 
-use super::{change, identify_new_replica, members};
+use super::{change, check_not_removed_since, identify_new_replica, members};
 use crate::cluster::Cluster;
 use crate::raft::conf_change::{Change, ChangeError};
 use crate::raft::error::ProposeError;
@@ -43,6 +43,8 @@ pub(super) async fn readmit(
              To replace its data, first restart it with an empty data directory"
         )));
     }
+
+    check_not_removed_since(&cluster, "readmit", id, request.started_at_revision).await?;
 
     let mut changed = false;
     for step in steps {
