@@ -56,7 +56,7 @@ impl Registry {
                 events.extend(self.route_changes(&events));
                 self.reconcile_rollouts(at, &events);
                 self.update_canaries(at, command, &outcome, &mut events);
-                self.hash_outcome(&outcome, &events);
+                self.hash_outcome(command, &outcome, &events);
                 Applied {
                     outcome: Ok(outcome),
                     events,
