@@ -22,6 +22,7 @@ use tracing::{debug, warn};
 use trimtab_client_core::backoff::Backoff;
 use trimtab_proto::v1::Alarm;
 use trimtab_registry::command::Command;
+use trimtab_registry::rollout::Notification;
 use trimtab_registry::state::Registry;
 
 use self::alarm_queue::AlarmQueue;
@@ -48,6 +49,8 @@ struct Deliveries {
     /// In-flight deliveries, each of which returns its event's subject.
     tasks: JoinSet<String>,
     busy: BTreeSet<String>,
+    /// The subject and revision of each queued rollout event whose loss has been logged.
+    warned: BTreeSet<(String, u64)>,
 }
 
 /// Delivers events for the duration of one leader term.
@@ -104,7 +107,24 @@ impl Deliveries {
         let registry = monitor.cluster.raft.registry();
         let rollouts = registry.rollouts();
         let now = wall_clock::now();
+        let warned = std::mem::take(&mut self.warned);
         for rollout in rollouts.open().chain(rollouts.closed()) {
+            let is_full = rollout.notifications.len() >= Notification::QUEUED_MAX;
+            for (position, queued) in rollout.notifications.iter().enumerate() {
+                let problem = if now >= queued.at.saturating_add(AGE_MAX) {
+                    "webhook event is too old; dropping it"
+                } else if is_full && position == 0 {
+                    "webhook queue is full; the next event will displace this one"
+                } else {
+                    break;
+                };
+                let key = (event::rollout_subject(rollout), queued.revision.0);
+                if !warned.contains(&key) {
+                    warn!(subject = %key.0, revision = key.1, "{problem}");
+                }
+                self.warned.insert(key);
+            }
+
             let next = rollout
                 .notifications
                 .iter()

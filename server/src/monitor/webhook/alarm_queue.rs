@@ -87,11 +87,12 @@ impl AlarmQueue {
                 .insert(subject.clone(), changed.at.saturating_add(ELECTION_GRACE));
         }
 
-        let queue = self.waiting.entry(subject).or_default();
+        let queue = self.waiting.entry(subject.clone()).or_default();
         queue.push_back(changed);
         if queue.len() > QUEUED_MAX {
             // Drop the two oldest events, so that firing and resolved events still alternate.
             queue.drain(..2);
+            tracing::warn!(%subject, "webhook queue is full; dropping its two oldest events");
         }
     }
 

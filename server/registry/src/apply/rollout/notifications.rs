@@ -11,8 +11,6 @@ use crate::model::rollout::{Cause, Notification, NotificationKind, Rollout, Stat
 use crate::model::state::Registry;
 use crate::model::timestamp::Timestamp;
 
-/// Maximum queue length per rollout. The queue is never drained if no webhook is configured.
-const NOTIFICATIONS_MAX: usize = 32;
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
 impl Registry {
@@ -79,7 +77,7 @@ impl Rollout {
         revision: Revision,
         at: Timestamp,
     ) {
-        if self.notifications.len() >= NOTIFICATIONS_MAX {
+        if self.notifications.len() >= Notification::QUEUED_MAX {
             self.notifications.remove(0);
         }
         self.notifications.push(Notification {

@@ -44,3 +44,8 @@ pub enum NotificationKind {
     /// A bake has passed.
     Passed,
 }
+
+impl Notification {
+    /// Maximum number of undelivered notifications per rollout. The oldest is dropped first.
+    pub const QUEUED_MAX: usize = 32;
+}
