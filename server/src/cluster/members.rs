@@ -209,6 +209,7 @@ async fn change(
         reason: Reason::parse(reason).map_err(from_invalid)?.to_string(),
         at_ms: wall_clock::now().as_millis(),
         identity: identity.to_string(),
+ removed_replica: change.removed_replica().map(u64::from),
     };
 
     let started = Instant::now();
@@ -443,7 +444,7 @@ async fn check_not_removed_since(
     let registry = cluster.raft.registry();
     let was_removed = registry
         .cluster_changes()
-        .any(|change| change.revision.0 > started && Change::is_removal_of(change, id));
+        .any(|change| change.revision.0 > started && change.removed_replica == Some(id));
     if was_removed {
         let description = format!("{verb} replica {id}");
         return Err(ProposeError::Rejected(Rejection::Overtaken { description }).into());

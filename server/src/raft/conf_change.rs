@@ -307,10 +307,13 @@ impl fmt::Display for Change {
 }
 
 impl Change {
-    /// Returns whether a cluster history entry removed or replaced `id`, other than to readmit it.
-    pub(crate) fn is_removal_of(change: &ClusterChange, id: ReplicaId) -> bool {
-        change.description == format!("remove replica {id}")
-            || change.description.ends_with(&format!(", replacing {id}"))
+    /// Returns the replica that this change removes or replaces, other than to readmit it.
+    pub(crate) fn removed_replica(&self) -> Option<ReplicaId> {
+        match self {
+            Self::Remove { id, .. } => Some(*id),
+            Self::Promote { replacing, .. } => *replacing,
+            Self::Add { .. } | Self::RemoveDisk { .. } => None,
+        }
     }
 
     /// Runs the checks that don't depend on the current membership.

@@ -59,6 +59,9 @@ pub struct Record {
     /// The client's authenticated identity. Empty without TLS.
     #[prost(string, tag = 5)]
     pub identity: String,
+    /// See [`ClusterChange::removed_replica`].
+    #[prost(uint64, optional, tag = 6)]
+    pub removed_replica: Option<u64>,
 }
 
 impl Record {
@@ -74,6 +77,7 @@ impl Record {
                 identity: Identity::parse(&self.identity).unwrap_or_default(),
             },
             reason: Reason::parse(&self.reason).unwrap_or_default(),
+ removed_replica: self.removed_replica.map(ReplicaId),
         }
     }
 }

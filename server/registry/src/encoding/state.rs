@@ -22,6 +22,7 @@ use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentit
 use crate::model::notice::{NextStep, Notice, Verb};
 use crate::model::policy::{Balancing, Count, FallbackPolicy, OutlierPolicy, RoutePolicy, Span};
 use crate::model::rejection::{RejectionKind, StoredRejection};
+use crate::model::replica::ReplicaId;
 use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::{Position, Revision};
 use crate::model::rollout::Rollout;
@@ -79,6 +80,7 @@ message!(ClusterChange {
     3 description: String = [string],
     4 author: Option<Wire<Author>> = [message, optional],
     5 reason: String = [string],
+    6 removed_replica: Option<u64> = [uint64, optional],
 });
 
 impl Field<Bytes> for Service {
@@ -525,6 +527,7 @@ scalar! {
         };
     }
     u64 {
+        ReplicaId: |id| id.0, |wire| Ok(Self(wire));
         Revision: |revision| revision.0, |wire| Ok(Self(wire));
         Ttl: |ttl| ttl.as_millis(), Self::from_millis;
     }

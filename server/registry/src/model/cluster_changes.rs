@@ -6,6 +6,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use crate::model::name::ServiceName;
+use crate::model::replica::ReplicaId;
 use crate::model::revision::Revision;
 use crate::model::source::AllowedNamespaces;
 use crate::model::text::{Author, Identity, Reason, RequestId};
@@ -24,6 +25,8 @@ pub struct ClusterChange {
     pub author: Author,
     /// The reason for the change.
     pub reason: Reason,
+    /// The replica that this change removed or replaced, unless it was removed to be readmitted.
+    pub removed_replica: Option<ReplicaId>,
 }
 
 /// State that is stored outside of individual services.

@@ -62,6 +62,7 @@ impl Registry {
             description,
             author: change.author.clone(),
             reason: change.reason.clone(),
+            removed_replica: None,
         })
     }
 }
