@@ -1,5 +1,5 @@
-//! The compared registries. Each backend starts its servers, and sends the requests of the
-//! workloads.
+//! The registries being compared. Each backend knows how to start its servers and provides a client
+//! for the workloads.
 
 mod cluster;
 pub(crate) mod etcd;
@@ -23,35 +23,34 @@ use crate::counting_channel::ConnectionOptions;
 use crate::error::{Error, Result};
 use crate::fixtures::Instance;
 
-/// A registry that can be started.
+/// A registry implementation to benchmark.
 #[async_trait]
 pub(crate) trait Backend: Send + Sync {
     fn name(&self) -> &'static str;
-    /// The version of the installed server. An error if the server is not installed.
+    /// Returns the server's version, or an error if it isn't installed.
     fn version(&self) -> Result<String>;
-    /// For the report: the data that is on disk when a server acknowledges a write.
+    /// Describes what is durable once a write is acknowledged, for the report.
     fn durability(&self) -> &'static str;
-    /// Number of addresses on which each server listens. Clients use the first address.
+    /// Returns how many addresses each server listens on. The first is for clients.
     fn addresses_per_server(&self) -> usize {
         1
     }
-    /// The command that starts a server. `data` is its data directory. `addresses` has the
-    /// addresses of all servers.
+    /// Returns the command that starts server `index` with data directory `data`, given every
+    /// server's addresses.
     fn command(&self, index: usize, addresses: &[Vec<SocketAddr>], data: &Path) -> Result<Command>;
-    /// The command that starts the last server of `addresses` as a learner: a server without a
-    /// vote.
+    /// Returns the command that starts the last server in `addresses` as a learner.
     fn learner_command(&self, _addresses: &[Vec<SocketAddr>], _data: &Path) -> Result<Command> {
         Err(Error::Unsupported)
     }
-    /// Asks the server at `address` to add a learner that has started.
+    /// Asks the server at `address` to add a running learner to the cluster.
     async fn add_learner(&self, _address: SocketAddr, _learner: SocketAddr) -> Result<()> {
         Err(Error::Unsupported)
     }
-    /// The certificate of a process of this service. `None` without TLS.
+    /// Returns client credentials for a service, or `None` if TLS is disabled.
     fn service_certificate(&self, _service: &str) -> Result<Option<Credentials>> {
         Ok(None)
     }
-    /// Whether the server can respond to requests that need a working cluster.
+    /// Returns whether the server can handle requests that require a working cluster.
     async fn is_ready(&self, address: SocketAddr) -> bool;
     async fn status(&self, _address: SocketAddr) -> Result<Status> {
         Err(Error::Unsupported)
@@ -59,19 +58,19 @@ pub(crate) trait Backend: Send + Sync {
     async fn connect(&self, options: &ConnectionOptions) -> Result<Arc<dyn Client>>;
 }
 
-/// The state of one server.
+/// A server's Raft status.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Status {
     pub(crate) is_leader: bool,
-    /// The Raft term. Each election increases it.
+    /// The Raft term, which increases with every election.
     pub(crate) term: u64,
     /// Index of the last entry in the replicated log.
     pub(crate) log_index: u64,
 }
 
-/// Sends the requests of the workloads. `connection` is the number of the connection to use.
+/// A backend-neutral registry client. `connection` selects which pooled connection to use.
 ///
-/// Returns [`Error::Unsupported`] for requests that the backend does not support.
+/// Methods return [`Error::Unsupported`] if the backend has no equivalent operation.
 #[async_trait]
 pub(crate) trait Client: Send + Sync {
     /// Registers an instance with its own lease.
@@ -96,15 +95,15 @@ pub(crate) trait Client: Send + Sync {
 
     async fn lookup(&self, connection: usize, service: &str) -> Result<LookupResponse>;
 
-    /// Opens a stream that extends these leases.
+    /// Opens a keepalive stream for `leases`.
     async fn open_keepalives(
         &self,
         connection: usize,
         leases: &[Lease],
     ) -> Result<Box<dyn KeepaliveStream>>;
 
-    /// Sets the weight of a service's first group in basis points. The second group gets the
-    /// remaining calls. Returns the revision of the change.
+    /// Routes `weight` basis points of traffic to a service's first group and the rest to its
+    /// second. Returns the change's revision.
     async fn shift(&self, service: &str, weight: u32) -> Result<u64>;
 
     /// Opens a watch, and waits until the server has confirmed it.
@@ -121,10 +120,10 @@ pub(crate) trait Client: Send + Sync {
     }
 }
 
-/// The keepalives of a process.
+/// One process's keepalive stream.
 #[async_trait]
 pub(crate) trait KeepaliveStream: Send {
-    /// Extends each lease once, and waits for all responses.
+    /// Renews every lease once and waits for all responses.
     async fn renew_all(&mut self) -> Result<()>;
 }
 
@@ -135,14 +134,14 @@ pub(crate) trait Watcher: Send {
     async fn next(&mut self) -> Result<u64>;
 }
 
-/// A registered instance, and the id of its lease.
+/// A registered instance and its lease ID.
 #[derive(Clone, Debug)]
 pub(crate) struct Lease {
     pub(crate) instance: Instance,
     pub(crate) id: u64,
 }
 
-/// The response to a lookup. Only [`LookupResponse::count`] decodes it, to save CPU time in the load
+/// A lookup response. Decoding is deferred to [`LookupResponse::count`] to save CPU in the load
 /// generator.
 #[derive(Clone, Debug)]
 pub(crate) enum LookupResponse {
@@ -155,18 +154,18 @@ impl LookupResponse {
         match self {
             Self::Instances(count) => Ok(count),
             Self::EncodedView(view) => {
-                let view = View::decode(view).map_err(Error::other("decoding a view"))?;
+                let view = View::decode(view).map_err(Error::other("decode a view"))?;
                 Ok(view.instances.len())
             }
         }
     }
 }
 
-/// The first line of `PROGRAM --version`, without `prefix`.
+/// Returns the first line of `PROGRAM --version`, with `prefix` stripped.
 fn version_of(program: impl AsRef<std::ffi::OsStr>, prefix: &str) -> Result<String> {
     let program = program.as_ref();
     let output = Command::new(program).arg("--version").output();
-    let output = output.map_err(Error::io(format!("running {}", program.display())))?;
+    let output = output.map_err(Error::io(format!("run {}", program.display())))?;
     let printed = String::from_utf8_lossy(&output.stdout);
     let line = printed.lines().next().unwrap_or_default();
     Ok(line.trim_start_matches(prefix).trim().to_owned())

@@ -1,5 +1,4 @@
-//! Requests in the background of a workload. Their latency shows whether the workload slows other
-//! clients.
+//! Background requests, whose latency shows whether a workload slows down other clients.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
-/// Background requests. They stop on drop.
+/// A set of background request loops, stopped on drop.
 #[derive(Debug, Default)]
 pub(crate) struct BackgroundLoad {
     latencies: Arc<Mutex<BTreeMap<&'static str, Vec<Duration>>>>,
@@ -17,8 +16,8 @@ pub(crate) struct BackgroundLoad {
 }
 
 impl BackgroundLoad {
-    /// Repeats a request at the interval `every`, without concurrent requests. Records the latency
-    /// under `name`. Failed requests count, too.
+    /// Sends `request` periodically, one at a time, and records its latency under `name` even if it
+    /// fails.
     pub(crate) fn repeat<R>(
         &mut self,
         name: &'static str,
@@ -41,8 +40,7 @@ impl BackgroundLoad {
         });
     }
 
-    /// Returns the p99 latency since the last call of this function, in milliseconds, by the name
-    /// of the request.
+    /// Returns each request type's p99 latency in milliseconds, and clears the samples.
     pub(crate) fn take_p99(&self) -> BTreeMap<&'static str, f64> {
         let mut latencies = self.latencies.lock();
         let taken = std::mem::take(&mut *latencies).into_iter();

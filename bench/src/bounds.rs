@@ -1,5 +1,4 @@
-//! The performance that Trimtab must have. Most bounds are ratios to other backends in the same
-//! run.
+//! Trimtab's performance requirements, mostly expressed relative to other backends in the same run.
 
 use std::fmt::Write;
 
@@ -11,7 +10,7 @@ use crate::workloads::{
     reconnect, rollouts, watch,
 };
 
-/// A bound for Trimtab's median in a row of the results.
+/// A bound on Trimtab's median for one result row.
 struct Bound {
     /// [`TRIMTAB`] or [`TRIMTAB_TLS`].
     backend: &'static str,
@@ -28,7 +27,7 @@ enum Limit {
 
 enum Value {
     Fixed(f64),
-    /// A multiple of the median of another backend in the same row.
+    /// A multiple of another backend's median in the same row.
     Times(f64, &'static str),
     /// A multiple of the median in another row: backend, workload, case and metric.
     TimesRow(f64, [&'static str; 4]),
@@ -58,37 +57,36 @@ const REGISTER_64: [&str; 3] = ["register", "1 replica, 64 in flight", RATE];
 const REGISTER_512: [&str; 3] = ["register", "1 replica, 512 in flight", RATE];
 const REGISTER_3_64: [&str; 3] = ["register-3", "3 replicas, 64 in flight", RATE];
 const REGISTER_3_512: [&str; 3] = ["register-3", "3 replicas, 512 in flight", RATE];
-const REGISTER_MANY: [&str; 3] = ["register-3", "3 replicas, 100 in one call", RATE];
+const REGISTER_MANY: [&str; 3] = ["register-3", "3 replicas, batches of 100", RATE];
 const KEEPALIVE: [&str; 3] = ["keepalive", "1 replica", RATE];
 const KEEPALIVE_3: [&str; 3] = ["keepalive-3", "3 replicas", RATE];
 const KEEPALIVE_LOG: [&str; 3] = ["keepalive-3", "3 replicas", keepalive::LOG_ENTRIES];
 const WATCHERS: &str = "10000 watchers";
 const DEPLOY: &str = "1000 instances, 5000 watchers";
 const HERD: &str = "10000 callers";
-const EXPIRY: &str = "10000 leases end";
+const EXPIRY: &str = "10000 expiring leases";
 const MEMORY: &str = "100000 instances";
 const THIRD: f64 = 1.0 / 3.0;
 
 const PICK: &str = "pick";
-const REQUEST_1: &str = "a call, 1 in flight";
-const REQUEST_64: &str = "a call, 64 in flight";
+const REQUEST_1: &str = "gRPC, 1 in flight";
+const REQUEST_64: &str = "gRPC, 64 in flight";
 
 const BOUNDS: &[Bound] = &[
     bound(REGISTER_64, Above(Times(1.0, "etcd"))),
     bound(REGISTER_64, Above(Times(0.5, "null"))),
     bound(REGISTER_512, Above(Times(1.0, "etcd"))),
     bound(REGISTER_512, Above(Times(0.5, "null"))),
-    // Runs against etcd 3.7 gave 2.4 to 3.6 times its rate.
+    // Measured at 2.4 to 3.6 times the throughput of etcd 3.7.
     bound(REGISTER_3_64, Above(Times(2.0, "etcd"))),
     bound(REGISTER_3_512, Above(Times(2.0, "etcd"))),
-    // Each instance gets its own lease and log entry. In etcd, all instances of a call share them.
+    // Trimtab gives each instance its own lease and log entry, while an etcd batch shares them.
     bound(REGISTER_MANY, Above(Times(0.8, "etcd"))),
     bound(KEEPALIVE, Above(Times(5.0, "etcd"))),
     bound(KEEPALIVE_3, Above(Times(5.0, "etcd"))),
     bound(KEEPALIVE_LOG, Below(Fixed(1.0))),
     bound(["lookup", lookup::CASE, RATE], Above(Times(0.85, "null"))),
-    // Trimtab must be as fast as etcd. The tolerance is 10 %, because runs of the same binary
-    // differ by 10 %.
+    // The goal is to match etcd, with a 10% allowance for run-to-run variance.
     bound(
         ["watch", WATCHERS, watch::LAST_WATCHER],
         Below(Times(1.1, "etcd")),
@@ -107,7 +105,7 @@ const BOUNDS: &[Bound] = &[
         ["xds", "5000 xDS clients", watch::CPU],
         Below(TimesRow(
             3.0,
-            [TRIMTAB, "xds", "5000 callers with the crate", watch::CPU],
+            [TRIMTAB, "xds", "5000 Rust clients", watch::CPU],
         )),
     ),
     bound(["deploy", DEPLOY, deploy::ROLLBACK], Below(Fixed(1.0))),
@@ -115,7 +113,7 @@ const BOUNDS: &[Bound] = &[
     over_tls(["herd", HERD, herd::ELECTIONS], Below(Fixed(1.0))),
     over_tls(["herd", HERD, herd::REMOVED], Below(Fixed(1.0))),
     over_tls(["herd", HERD, herd::SLOWEST_WRITE], Below(Fixed(1.0))),
-    // The tolerance is 25 %, because all replicas share the caches of one processor.
+    // Allow 25%, because the replicas share one CPU's caches.
     bound(
         [
             "learners",
@@ -136,8 +134,8 @@ const BOUNDS: &[Bound] = &[
         Below(Times(THIRD, "etcd")),
     ),
     bound(["expiry", EXPIRY, expiry::REMOVED], Below(Fixed(1.0))),
-    // The expiry must not slow other requests. The tolerance is large, because a p99 over a few
-    // seconds differs by 50 % between runs.
+    // Mass expiry shouldn't slow down other requests. The allowance is generous because a p99 over
+    // a few seconds varies by 50% between runs.
     bound(
         ["expiry", EXPIRY, expiry::LOOKUP_DURING],
         Below(TimesRow(
@@ -156,7 +154,7 @@ const BOUNDS: &[Bound] = &[
         ["failover", failover::KILLED, failover::RECOVERY],
         Below(Fixed(0.5)),
     ),
-    // The goal is 1 s. The tolerance is 0.5 s.
+    // The goal is 1 s, with a 0.5 s allowance.
     bound(
         ["failover", failover::FROZEN, failover::RECOVERY],
         Below(Fixed(1.5)),
@@ -169,13 +167,13 @@ const BOUNDS: &[Bound] = &[
         ["pick", pick::MANY, pick::RULES_REQUEST_FRACTION],
         Below(Fixed(2.0)),
     ),
-    // The time of a pick must not depend on the number of endpoints. The tolerance is 50 %.
+    // Pick time should be independent of the endpoint count, within 50%.
     bound(
         ["pick", pick::MANY, pick::TIME],
         Below(TimesRow(1.5, [TRIMTAB, "pick", pick::FEW, pick::TIME])),
     ),
-    // The balancer counts each call for load reports, which a tonic channel does not. With many
-    // calls in flight, system calls are shared, so this is a larger part of a call.
+    // Unlike a tonic channel, the balancer records every request for load reports. This overhead is
+    // relatively larger at high concurrency, where system calls are amortized.
     bound(
         [PICK, REQUEST_1, pick::BALANCER],
         Below(TimesRow(1.1, [TRIMTAB, PICK, REQUEST_1, pick::CHANNEL])),
@@ -211,30 +209,30 @@ const BOUNDS: &[Bound] = &[
     ),
 ];
 
-/// The results of the bounds.
+/// The outcome of evaluating the bounds.
 #[derive(Debug, Default)]
 pub(crate) struct Verdicts {
-    /// A table in Markdown. Empty if no bound was judged.
+    /// A Markdown table, or an empty string if no bounds were evaluated.
     pub(crate) table: String,
-    /// A line for each bound that was missed, or that has no data.
+    /// One message for each bound that was missed or has no data.
     failures: Vec<String>,
 }
 
 impl Verdicts {
-    /// Returns an error unless the measurements show that each bound is met.
+    /// Returns an error if any bound was missed or has no data, or if none were evaluated.
     pub(crate) fn check(&self) -> Result<()> {
         if self.table.is_empty() {
-            return Err(Error::Other("these workloads have no bound".to_owned()));
+            return Err(Error::Other("the selected workloads have no bounds".to_owned()));
         }
         if self.failures.is_empty() {
             return Ok(());
         }
         let failures = self.failures.join("\n  ");
-        Err(Error::Other(format!("the check failed:\n  {failures}")))
+        Err(Error::Other(format!("performance check failed:\n  {failures}")))
     }
 }
 
-/// Judges all bounds of these workloads, also those whose rows are missing in `results`.
+/// Evaluates every bound for `workloads`, treating missing results as failures.
 pub(crate) fn evaluate(results: &Results, workloads: &[&str]) -> Verdicts {
     let mut verdicts = Verdicts::default();
     for bound in BOUNDS {
@@ -261,25 +259,25 @@ pub(crate) fn evaluate(results: &Results, workloads: &[&str]) -> Verdicts {
         };
         let failure = failure.map(|failure| format!("{name}: {failure}"));
         verdicts.failures.extend(failure);
-        // Writing to a string does not fail.
+        // Writing to a `String` can't fail.
         let _written = writeln!(
             verdicts.table,
             "| {name} | {shown} | {required} | {verdict} |"
         );
     }
     if !verdicts.table.is_empty() {
-        let head = "| bound | trimtab | must be | is it |\n|---|---:|---|---|\n";
+        let head = "| bound | measured | required | passed |\n|---|---:|---|---|\n";
         verdicts.table.insert_str(0, head);
     }
     verdicts
 }
 
-/// A value of this run, or the name of the backend that has no data for it.
+/// A measured value, or the name of the backend whose data is missing.
 type Measured = std::result::Result<f64, &'static str>;
 
 fn median(results: &Results, [backend, workload, case, metric]: [&'static str; 4]) -> Measured {
     let median = results.median(backend, workload, case, metric);
-    // A division by a count of 0 is no measurement.
+    // Non-finite values come from dividing by a zero count, so treat them as missing.
     median.filter(|median| median.is_finite()).ok_or(backend)
 }
 
@@ -295,7 +293,7 @@ impl Bound {
 }
 
 impl Value {
-    /// Returns the limit in this run, and a text that explains its origin.
+    /// Returns the limit for this run and a note on how it was derived.
     fn resolve(&self, results: &Results, key: [&'static str; 3]) -> (Measured, String) {
         let (factor, row, origin) = match *self {
             Fixed(value) => return (Ok(value), String::new()),
@@ -316,7 +314,7 @@ mod tests {
     use super::*;
     use crate::workloads::WORKLOADS;
 
-    /// Checks a run of `register` with these rates. Returns the message of a failure.
+    /// Checks the `register` bounds against these rates and returns the error message, if any.
     fn check_register(rates: &[(&'static str, f64)]) -> Option<String> {
         let mut results = Results::default();
         for &(backend, rate) in rates {
@@ -343,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn instance_may_take_a_third_of_the_memory_in_etcd() {
+    fn memory_bound_is_a_third_of_etcd() {
         let check = |own| {
             let mut results = Results::default();
             for (backend, bytes, seconds) in [("trimtab", own, 0.5), ("etcd", 2_700.0, 2.0)] {
@@ -359,7 +357,7 @@ mod tests {
     #[test]
     fn check_fails_without_data_from_etcd() {
         let failure = check_register(&[("null", 40.0), ("trimtab", 21.0)]);
-        assert_fails(failure, "64 in flight, rate, /s: no data from etcd");
+        assert_fails(failure, "64 in flight, throughput (ops/s): no data from etcd");
     }
 
     #[test]
@@ -371,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn check_fails_if_nothing_was_judged() {
+    fn check_fails_if_no_bounds_were_evaluated() {
         assert!(evaluate(&Results::default(), &[]).check().is_err());
     }
 

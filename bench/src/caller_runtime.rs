@@ -1,32 +1,31 @@
-//! A runtime for thousands of callers.
+//! A dedicated runtime for thousands of simulated callers.
 //!
-//! Real callers run on other machines. With a runtime of their own, they do not delay the writes
-//! and keepalives of the load generator.
+//! Real callers run on other machines, so these shouldn't delay the load generator's writes and
+//! keepalives.
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::error::{Error, Result};
 
-/// Its tasks end on drop.
+/// A runtime that cancels its tasks on drop.
 #[derive(Debug)]
 pub(crate) struct CallerRuntime {
     handle: Handle,
-    /// `None` only during the drop.
+    /// Only `None` while being dropped.
     runtime: Option<Runtime>,
 }
 
 impl CallerRuntime {
     pub(crate) fn start() -> Result<Self> {
         let runtime = Builder::new_multi_thread().enable_all().build();
-        let runtime = runtime.map_err(Error::io("starting a runtime"))?;
+        let runtime = runtime.map_err(Error::io("start a runtime"))?;
         Ok(Self {
             handle: runtime.handle().clone(),
             runtime: Some(runtime),
         })
     }
 
-    /// Awaits `future`. The sockets that it opens and the tasks that it spawns belong to this
-    /// runtime.
+    /// Awaits `future` in this runtime's context, so that its sockets and spawned tasks run here.
     pub(crate) async fn enter<F: Future>(&self, future: F) -> F::Output {
         let mut future = std::pin::pin!(future);
         std::future::poll_fn(|context| {
@@ -39,7 +38,7 @@ impl CallerRuntime {
 
 impl Drop for CallerRuntime {
     fn drop(&mut self) {
-        // A plain drop would block, which is not allowed in a task.
+        // Dropping a runtime normally blocks, which panics in an async context.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }

@@ -1,5 +1,4 @@
-//! A closed loop: a fixed number of workers. Each worker sends its next request after the response
-//! to the last request.
+//! Closed-loop load generation, in which a fixed number of workers each send one request at a time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -25,8 +24,9 @@ impl ClosedLoop {
     }
 }
 
-/// Runs `in_flight` workers for `time`. `request` gets the number of the worker and the number of
-/// the request. Stops at the first error.
+/// Runs `in_flight` workers for `time`, stopping at the first error.
+///
+/// `request` is called with the worker's index and a unique request number.
 pub(crate) async fn closed_loop<F, R>(
     cluster: &Cluster<'_>,
     in_flight: usize,
@@ -51,7 +51,7 @@ where
         });
     }
     while let Some(ended) = workers.join_next().await {
-        ended.map_err(Error::other("a worker"))??;
+        ended.map_err(Error::other("join a worker task"))??;
     }
     Ok(ClosedLoop {
         elapsed: started_at.elapsed(),

@@ -1,4 +1,4 @@
-//! Runs the workloads with each backend, one run after another.
+//! The `compare` command, which runs each workload against each backend in turn.
 
 use std::fs;
 use std::io::{self, Write};
@@ -21,8 +21,8 @@ use crate::server_args::ServerArgs;
 use crate::workloads::{Profile, Trial, WORKLOADS, Workload};
 
 pub(crate) const EXAMPLES: &str = "\
-Servers run on loopback, and their data is removed afterwards. Only addresses in 127.0.0.0/8 are
-registered. etcd 3.7 (docs/internals/performance.md) must be on PATH, or be named with --etcd.
+Requires etcd 3.7, either on PATH or specified with --etcd (see docs/internals/performance.md).
+Servers and registered instances only use loopback addresses, and server data is deleted afterward.
 
 Examples:
   cargo run --release -p trimtab-bench -- compare
@@ -30,15 +30,15 @@ Examples:
   cargo run --release -p trimtab-bench -- compare --only register,lookup --backends trimtab,null
   cargo run --release -p trimtab-bench -- compare --output run.json";
 
-/// The time limit of a run. Each of [`Profile::instances`] adds 1 ms.
+/// Base timeout for a run, extended by 1 ms for each of [`Profile::instances`].
 const RUN_TIMEOUT: Duration = Duration::from_secs(240);
 
 #[derive(Debug, Args)]
 pub(crate) struct CompareArgs {
-    /// Run every workload briefly to see that it works. No bound is judged
+    /// Run a short smoke test of each workload, without evaluating bounds
     #[arg(long)]
     quick: bool,
-    /// End with exit code 1 if a bound is missed or has no data
+    /// Exit with status 1 if a performance bound is missed or has no data
     #[arg(long, conflicts_with_all = ["quick", "backends", "instances"])]
     check: bool,
     /// Run only these workloads
@@ -47,13 +47,13 @@ pub(crate) struct CompareArgs {
     /// Run only these backends: null, trimtab, trimtab-tls, etcd
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     backends: Vec<String>,
-    /// Runs of each workload with each backend [default: 3, with --quick 1]
+    /// Number of runs per workload and backend [default: 3, or 1 with --quick]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=50))]
     rounds: Option<u8>,
-    /// Instances that the workload `memory` registers [default: 100000]
+    /// Number of instances in the `memory` workload [default: 100000]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1_000..=2_000_000))]
     instances: Option<u32>,
-    /// Write all values as JSON
+    /// Write all measurements to a JSON file
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
@@ -82,7 +82,7 @@ impl CompareArgs {
         Ok(WORKLOADS.iter().filter(is_selected).collect())
     }
 
-    /// Returns the selected backends that these workloads measure.
+    /// Returns the selected backends that at least one of `workloads` uses.
     fn backends(&self, workloads: &[&Workload]) -> Result<Vec<Box<dyn Backend>>> {
         let names = ["null", "trimtab", "trimtab-tls", "etcd"];
         check_names("--backends", &self.backends, &names)?;
@@ -106,14 +106,14 @@ impl CompareArgs {
     }
 }
 
-/// Returns an error if `given` has a name that is not in `names`.
+/// Returns an error if `given` contains a name that isn't in `names`.
 fn check_names(flag: &str, given: &[String], names: &[&str]) -> Result<()> {
     match given.iter().find(|name| !names.contains(&name.as_str())) {
         None => Ok(()),
         Some(name) => {
             let names = names.join(", ");
             Err(Error::Other(format!(
-                "{flag}: {name:?} is not one of {names}"
+                "invalid value {name:?} for {flag}: expected one of {names}"
             )))
         }
     }
@@ -138,8 +138,8 @@ pub(crate) async fn run(args: &CompareArgs) -> Result<()> {
     run_all(&workloads, &backends, directory.path(), &mut report).await?;
     if let Some(path) = &args.output {
         let text = serde_json::to_string_pretty(&report);
-        let text = text.map_err(Error::other("encoding the results"))? + "\n";
-        fs::write(path, text).map_err(Error::io(format!("writing {}", path.display())))?;
+        let text = text.map_err(Error::other("encode the results"))? + "\n";
+        fs::write(path, text).map_err(Error::io(format!("write {}", path.display())))?;
     }
     let verdicts = if args.quick {
         bounds::Verdicts::default()
@@ -148,21 +148,21 @@ pub(crate) async fn run(args: &CompareArgs) -> Result<()> {
         bounds::evaluate(&report.results, &names)
     };
     let written = writeln!(io::stdout(), "{}\n{}", verdicts.table, report.markdown());
-    written.map_err(Error::io("printing the results"))?;
+    written.map_err(Error::io("print the results"))?;
     if !report.failures.is_empty() {
         return Err(Error::Other(report.failures.join("\n")));
     }
     if args.check { verdicts.check() } else { Ok(()) }
 }
 
-/// Returns the versions of the backends. Fails if one is not installed.
+/// Describes each backend for the report, failing if one isn't installed.
 fn describe(backends: &[Box<dyn Backend>]) -> Result<Vec<BackendInfo>> {
     let describe = |backend: &dyn Backend| {
         let name = backend.name();
         let version = backend.version().map_err(|error| {
             Error::Other(format!(
-                "{name} is missing: {error}. Install it (docs/internals/performance.md), or \
-                 measure without it: --backends, without --check"
+                "{name} is missing: {error}. Install it (see docs/internals/performance.md), or \
+                 exclude it with --backends and omit --check"
             ))
         })?;
         Ok(BackendInfo {
@@ -177,7 +177,7 @@ fn describe(backends: &[Box<dyn Backend>]) -> Result<Vec<BackendInfo>> {
         .collect()
 }
 
-/// Runs all workloads. A failed run is added to the report, and does not stop the other runs.
+/// Runs all workloads, recording any failures in the report instead of stopping.
 async fn run_all(
     workloads: &[&'static Workload],
     backends: &[Box<dyn Backend>],
@@ -187,7 +187,7 @@ async fn run_all(
     let plan = plan(workloads, backends, report.profile.rounds);
     for (number, (workload, backend)) in plan.iter().enumerate() {
         let directory = tempfile::tempdir_in(directory);
-        let directory = directory.map_err(Error::io("creating a directory for data"))?;
+        let directory = directory.map_err(Error::io("create a data directory"))?;
         let limit = RUN_TIMEOUT + Duration::from_millis(report.profile.instances as u64);
         let started_at = Instant::now();
         let ran = timeout(
@@ -201,7 +201,7 @@ async fn run_all(
             }),
         );
         let ran = ran.await;
-        let ran = ran.unwrap_or_else(|_| Err(Error::Timeout("a run".to_owned(), limit)));
+        let ran = ran.unwrap_or_else(|_| Err(Error::Timeout("the workload".to_owned(), limit)));
         let run = format!("{} with {}", workload.name, backend.name());
         let seconds = started_at.elapsed().as_secs_f64();
         log(&format!(
@@ -218,8 +218,7 @@ async fn run_all(
     Ok(())
 }
 
-/// Returns all runs in their order. Each round starts with a different backend, so that the order
-/// favors no backend.
+/// Returns the runs in execution order, rotating the backends each round to avoid ordering bias.
 fn plan<'a>(
     workloads: &[&'static Workload],
     backends: &'a [Box<dyn Backend>],
@@ -242,7 +241,7 @@ fn plan<'a>(
 
 /// Writes a progress message to stderr.
 pub(crate) fn log(message: &str) {
-    // Ignores the error if stderr is closed.
+    // A closed stderr shouldn't abort the benchmark.
     let _closed = writeln!(io::stderr(), "{message}");
 }
 
@@ -255,7 +254,7 @@ mod tests {
     use crate::backends::etcd::Etcd;
 
     #[test]
-    fn missing_program_is_an_error() {
+    fn missing_binary_is_an_error() {
         let missing = Etcd {
             program: "/nonexistent/etcd".into(),
         };
@@ -264,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn check_cannot_leave_out_etcd() {
+    fn check_flag_conflicts_with_backends_flag() {
         let parse = |flags: &str| Cli::try_parse_from(flags.split(' '));
         assert!(parse("bench compare --backends trimtab").is_ok());
         assert!(parse("bench compare --backends trimtab --check").is_err());

@@ -1,4 +1,4 @@
-//! gRPC channels that count the received bytes.
+//! gRPC channels that count bytes received.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,27 +23,26 @@ use crate::error::{Error, Result};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which the client crate pings an idle connection.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of connections that are opened at the same time. It is below the length of a
-/// listener's accept queue.
+/// Maximum concurrent connection attempts, kept below the listener's accept backlog.
 const CONNECTING_MAX: usize = 64;
-/// Maximum size of a response. It is larger than all responses in the workloads.
+/// Response size limit, larger than anything the workloads produce.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// Options for new connections.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConnectionOptions {
-    /// The addresses of the servers. Connections are distributed over them in round-robin order.
+    /// Server addresses, assigned to connections round-robin.
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) connections: usize,
-    /// Number of bytes received on all these connections, without the overhead of TLS, TCP and IP.
+    /// Total bytes received across these connections, excluding TLS, TCP and IP overhead.
     pub(crate) received: Arc<AtomicU64>,
-    /// Whether idle connections send HTTP/2 pings, as those of the client crate do.
+    /// Whether to send HTTP/2 pings on idle connections, like the client crate.
     pub(crate) pings: bool,
-    /// The certificate of the client. `None` disables TLS.
+    /// Client credentials, or `None` for plaintext.
     pub(crate) tls: Option<Credentials>,
 }
 
-/// Open connections. Each request selects a connection by its number.
+/// A pool of open connections, selected by index.
 #[derive(Debug)]
 pub(crate) struct Channels(Vec<Channel>);
 
@@ -57,7 +56,7 @@ impl Channels {
         Ok(Self(channels.try_collect().await?))
     }
 
-    /// Returns the connection with this number, modulo the number of connections.
+    /// Returns the connection at index `number`, wrapping around.
     pub(crate) fn get(&self, number: usize) -> Channel {
         self.0[number % self.0.len()].clone()
     }
@@ -67,7 +66,7 @@ async fn connect(address: SocketAddr, options: &ConnectionOptions) -> Result<Cha
     let received = options.received.clone();
     let tls = options.tls.clone();
     let mut endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(Error::other("parsing an address"))?
+        .map_err(Error::other("parse an address"))?
         .connect_timeout(CONNECT_TIMEOUT);
     if options.pings {
         endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL);
@@ -92,10 +91,10 @@ async fn connect(address: SocketAddr, options: &ConnectionOptions) -> Result<Cha
         }
     });
     let connected = endpoint.connect_with_connector(connector).await;
-    connected.map_err(Error::other(&format!("connecting to {address}")))
+    connected.map_err(Error::other(&format!("connect to {address}")))
 }
 
-/// A connection that counts the received bytes, without the overhead of TLS.
+/// A connection that counts bytes received after TLS decryption.
 #[derive(Debug)]
 struct CountingStream {
     stream: ClientStream,

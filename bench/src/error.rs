@@ -1,4 +1,4 @@
-//! Errors of a measurement.
+//! Benchmark errors.
 
 use std::io;
 use std::time::Duration;
@@ -7,29 +7,29 @@ use tonic::{Code, Status};
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
-/// An error in a step of a measurement.
+/// A benchmark failure. Each `action` is a verb phrase that follows "failed to".
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// A server refused a request, or did not respond.
-    #[error("{action}: {} ({:?})", .status.message(), .status.code())]
+    /// A server rejected a request or didn't respond.
+    #[error("failed to {action}: {} ({:?})", .status.message(), .status.code())]
     Call {
         action: &'static str,
         status: Box<Status>,
     },
-    /// An operation on a file, a socket or a process failed.
-    #[error("{action}: {source}")]
+    /// A file, socket or process operation failed.
+    #[error("failed to {action}: {source}")]
     Io { action: String, source: io::Error },
-    #[error("{0} took longer than {1:?}")]
+    #[error("timed out after {1:?} waiting for {0}")]
     Timeout(String, Duration),
     /// The backend does not support the request.
-    #[error("not supported")]
+    #[error("operation not supported by this backend")]
     Unsupported,
     #[error("{0}")]
     Other(String),
 }
 
 impl Error {
-    /// For `map_err` on the result of an RPC.
+    /// Returns a `map_err` adapter for RPC errors.
     pub(crate) fn call(action: &'static str) -> impl FnOnce(Status) -> Self {
         move |status| match status.code() {
             Code::Unimplemented => Self::Unsupported,
@@ -40,14 +40,14 @@ impl Error {
         }
     }
 
-    /// For `map_err` on an I/O error.
+    /// Returns a `map_err` adapter for I/O errors.
     pub(crate) fn io(action: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let action = action.into();
         move |source| Self::Io { action, source }
     }
 
-    /// For `map_err` on all other errors. Keeps only the message.
+    /// Returns a `map_err` adapter for any other error, keeping only its message.
     pub(crate) fn other<E: std::fmt::Display>(action: &str) -> impl FnOnce(E) -> Self {
-        move |error| Self::Other(format!("{action}: {error}"))
+        move |error| Self::Other(format!("failed to {action}: {error}"))
     }
 }

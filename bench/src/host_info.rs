@@ -1,4 +1,4 @@
-//! The hardware, the kernel and the load of the machine.
+//! Describes the benchmark machine's hardware, kernel and load.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -10,11 +10,11 @@ use serde::Serialize;
 
 use crate::error::{Error, Result};
 
-/// The duration of the disk measurement.
+/// How long to measure the disk's sync rate.
 const DISK_TIME: Duration = Duration::from_millis(300);
-/// The size of each append in the disk measurement, which is the size of a small log entry.
+/// Size of each append in the disk test, comparable to a small log entry.
 const WRITE_BYTES: usize = 256;
-/// Maximum load average per core on a quiet machine. A higher value shows that other programs run.
+/// Per-core load average above which the machine is reported as busy.
 const IDLE_LOAD_PER_CORE: f64 = 0.25;
 
 #[derive(Clone, Debug, Serialize)]
@@ -23,14 +23,14 @@ pub(crate) struct HostInfo {
     pub(crate) cores: usize,
     pub(crate) memory_gib: f64,
     pub(crate) kernel: String,
-    /// Number of appends per second, each with 256 bytes and an fdatasync.
+    /// Rate of 256-byte appends, each followed by `fdatasync`.
     pub(crate) syncs_per_second: f64,
-    /// The load average of the last minute before the run.
+    /// The one-minute load average before the run.
     pub(crate) load_average: f64,
 }
 
 impl HostInfo {
-    /// Collects the data of the host. Measures the disk of `directory`.
+    /// Collects host details and measures the sync rate of the disk containing `directory`.
     pub(crate) fn read(directory: &Path) -> Result<Self> {
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let cpuinfo = read("/proc/cpuinfo");
@@ -48,7 +48,7 @@ impl HostInfo {
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             memory_gib: kibibytes / f64::from(1 << 20),
             kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
-            syncs_per_second: syncs(directory).map_err(Error::io("measuring the disk"))?,
+            syncs_per_second: syncs(directory).map_err(Error::io("measure disk speed"))?,
             load_average: load(),
         })
     }
@@ -66,7 +66,7 @@ impl fmt::Display for HostInfo {
         } else {
             write!(
                 f,
-                "; NOT quiet: the load average was {:.1} at the start",
+                "; machine was busy (load average {:.1} at startup)",
                 self.load_average
             )
         }

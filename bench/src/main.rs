@@ -1,4 +1,8 @@
-//! Benchmarks of Trimtab, alone and in comparison with etcd.
+//! Benchmarks Trimtab on its own and against etcd.
+//!
+//! `compare` runs each of the `workloads` against the `backends` it supports, using fresh servers
+//! for every run. Measurements are collected in `results`, checked against `bounds` and printed by
+//! `report`. See docs/internals/performance.md for the methodology.
 
 mod backends;
 mod background_load;
@@ -27,7 +31,7 @@ use crate::backends::null::{self, NullArgs};
 use crate::compare::{CompareArgs, log};
 use crate::error::{Error, Result};
 
-/// Measures Trimtab, beside etcd and by itself.
+/// Benchmark Trimtab on its own and against etcd
 #[derive(Debug, Parser)]
 #[command(name = "trimtab-bench", max_term_width = 100)]
 struct Cli {
@@ -37,10 +41,10 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run workloads with Trimtab, etcd and a server that does nothing, and judge the bounds
+    /// Run workloads against Trimtab, etcd and a no-op server, and evaluate performance bounds
     #[command(after_help = compare::EXAMPLES)]
     Compare(CompareArgs),
-    /// Serve Trimtab's API and do nothing
+    /// Serve Trimtab's API with canned responses
     #[command(hide = true)]
     Null(NullArgs),
 }
@@ -48,7 +52,7 @@ enum Command {
 #[tokio::main]
 async fn main() -> ExitCode {
     let cli = Cli::parse();
-    // When `run` is dropped, it kills its servers and removes their data.
+    // On a signal, dropping the `run` future kills the servers and deletes their data.
     let ran = tokio::select! {
         ran = run(&cli.command) => ran,
         ended = wait_for_signal() => ended,
@@ -70,12 +74,12 @@ async fn run(command: &Command) -> Result<()> {
 }
 
 async fn wait_for_signal() -> Result<()> {
-    let signal = |kind| signal(kind).map_err(Error::io("waiting for signals"));
+    let signal = |kind| signal(kind).map_err(Error::io("install a signal handler"));
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}
     }
-    Err(Error::Other("ended by a signal".to_owned()))
+    Err(Error::Other("interrupted by a signal".to_owned()))
 }

@@ -12,10 +12,10 @@ use tokio::net::TcpSocket;
 
 use crate::error::{Error, Result};
 
-/// Maximum size of the log excerpt in the error message of a failed server.
+/// How much of a failed server's log to include in the error.
 const LOG_TAIL_BYTES: usize = 2_000;
 
-/// A server process. It is killed on drop.
+/// A server process, killed on drop.
 #[derive(Debug)]
 pub(crate) struct Process {
     name: String,
@@ -24,7 +24,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts a server. Appends its output to a log file in `directory`.
+    /// Starts a server, appending its output to a log file in `directory`.
     pub(crate) fn start(name: &str, command: &mut Command, directory: &Path) -> Result<Self> {
         let log = directory.join(format!("{name}.log"));
         let mut spawn = || {
@@ -35,7 +35,7 @@ impl Process {
                 .stderr(file)
                 .spawn()
         };
-        let child = spawn().map_err(Error::io(format!("starting {name}")))?;
+        let child = spawn().map_err(Error::io(format!("start {name}")))?;
         Ok(Self {
             name: name.to_owned(),
             child,
@@ -47,8 +47,10 @@ impl Process {
         self.child.id()
     }
 
-    /// The CPU time of all running threads. The kernel reports the time of a thread with a
-    /// precision of 1 ns, and the time of a process with a precision of only 10 ms.
+    /// Returns the combined CPU time of all live threads.
+    ///
+    /// The kernel reports per-thread times in nanoseconds, but per-process times only in 10 ms
+    /// ticks.
     pub(crate) fn cpu(&self) -> Duration {
         let threads = fs::read_dir(format!("/proc/{}/task", self.child.id()));
         let used = |thread: fs::DirEntry| -> Option<u64> {
@@ -59,19 +61,19 @@ impl Process {
         Duration::from_nanos(threads.filter_map(used).sum())
     }
 
-    /// The CPU time of the process, with a precision of 10 ms. It includes threads that have ended.
+    /// Returns the process's CPU time at 10 ms resolution, including threads that have exited.
     pub(crate) fn total_cpu(&self) -> Result<Duration> {
         let path = format!("/proc/{}/stat", self.child.id());
-        let stat = fs::read_to_string(&path).map_err(Error::io(format!("reading {path}")))?;
-        // The name of the program is field 2, and may have spaces. Fields 14 and 15 are the times.
+        let stat = fs::read_to_string(&path).map_err(Error::io(format!("read {path}")))?;
+        // Skip past `comm` (field 2), which may contain spaces, to `utime` and `stime` (14 and 15).
         let (_, fields) = stat.rsplit_once(')').unwrap_or_default();
         let times = fields.split_whitespace().skip(11).take(2);
         let ticks: std::result::Result<u64, _> = times.map(str::parse::<u64>).sum();
-        let ticks = ticks.map_err(Error::other("reading the CPU time"))?;
+        let ticks = ticks.map_err(Error::other("parse CPU time"))?;
         Ok(Duration::from_millis(10 * ticks))
     }
 
-    /// The resident memory in bytes. 0 if the process has ended.
+    /// Returns resident memory in bytes, or 0 if the process has exited.
     pub(crate) fn memory(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id()));
         let status = status.unwrap_or_default();
@@ -80,29 +82,29 @@ impl Process {
         kibibytes.unwrap_or(0) * 1024
     }
 
-    /// Returns an error with the end of the log if the process has ended.
+    /// Returns an error containing the log's tail if the process has exited.
     pub(crate) fn check(&mut self) -> Result<()> {
         let status = self.child.try_wait();
-        match status.map_err(Error::io(format!("waiting for {}", self.name)))? {
+        match status.map_err(Error::io(format!("wait for {}", self.name)))? {
             None => Ok(()),
             Some(status) => {
                 let log = fs::read(&self.log).unwrap_or_default();
                 let end = &log[log.len().saturating_sub(LOG_TAIL_BYTES)..];
                 let end = String::from_utf8_lossy(end);
-                let message = format!("{} ended ({status}): {}", self.name, end.trim());
+                let message = format!("{} exited ({status}): {}", self.name, end.trim());
                 Err(Error::Other(message))
             }
         }
     }
 
-    /// Sends SIGKILL, and waits until the process has ended.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(&mut self) {
-        // The process may have ended already.
+        // The process may already have exited.
         let _gone = self.child.kill();
         let _status = self.child.wait();
     }
 
-    /// Sends SIGSTOP. The process pauses, and its connections stay open.
+    /// Sends SIGSTOP, which freezes the process but leaves its connections open.
     pub(crate) fn freeze(&self) -> Result<()> {
         self.signal(Signal::STOP)
     }
@@ -113,9 +115,9 @@ impl Process {
 
     fn signal(&self, signal: Signal) -> Result<()> {
         let id = i32::try_from(self.id()).ok().and_then(Pid::from_raw);
-        let id = id.ok_or_else(|| Error::Other(format!("{} has no process id", self.name)))?;
+        let id = id.ok_or_else(|| Error::Other(format!("{} has an invalid PID", self.name)))?;
         let sent = kill_process(id, signal).map_err(io::Error::from);
-        sent.map_err(Error::io(format!("sending a signal to {}", self.name)))
+        sent.map_err(Error::io(format!("send a signal to {}", self.name)))
     }
 }
 
@@ -125,8 +127,8 @@ impl Drop for Process {
     }
 }
 
-/// Free ports on loopback. While this value lives, Linux assigns them to no other socket. A server
-/// that sets `SO_REUSEADDR` can listen on them.
+/// Loopback ports that Linux won't assign to other sockets until this value is dropped. Servers can
+/// still bind them with `SO_REUSEADDR`.
 #[derive(Debug, Default)]
 pub(crate) struct ReservedPorts(Vec<TcpSocket>);
 
@@ -141,12 +143,11 @@ impl ReservedPorts {
             address
         };
         let addresses: io::Result<Vec<_>> = (0..count).map(reserve).collect();
-        addresses.map_err(Error::io("looking for free ports"))
+        addresses.map_err(Error::io("reserve ports"))
     }
 }
 
-/// Raises the limit of open files to the hard limit. Processes that this process starts inherit the
-/// limit.
+/// Raises the open file limit to the hard limit, for this process and its future children.
 pub(crate) fn raise_file_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let current = maximum;

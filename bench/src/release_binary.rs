@@ -1,16 +1,17 @@
-//! Finds the release builds of programs in this workspace.
+//! Locates release builds of the workspace's binaries.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::error::{Error, Result};
 
-/// Returns the path of the release build of `program`, which is also the name of its package.
-/// Builds it first if cargo started this process.
+/// Returns the path to the release build of `program`, building it first when running under Cargo.
+///
+/// The binary and its package must have the same name.
 pub(crate) fn find(program: &str) -> Result<PathBuf> {
-    let own = std::env::current_exe().map_err(Error::io("finding this program"))?;
+    let own = std::env::current_exe().map_err(Error::io("locate this executable"))?;
     let target = own.parent().and_then(Path::parent);
-    let target = target.ok_or_else(|| Error::Other("this program has no folder".to_owned()))?;
+    let target = target.ok_or_else(|| Error::Other("failed to find the target directory".to_owned()))?;
     let build = format!("cargo build --release -p {program}");
     if let Some(cargo) = std::env::var_os("CARGO") {
         let status = Command::new(cargo)
@@ -19,9 +20,9 @@ pub(crate) fn find(program: &str) -> Result<PathBuf> {
             .args(["--target-dir".as_ref(), target.as_os_str()])
             .current_dir(env!("CARGO_MANIFEST_DIR"))
             .status();
-        let status = status.map_err(Error::io(&build))?;
+        let status = status.map_err(Error::io(format!("run `{build}`")))?;
         if !status.success() {
-            return Err(Error::Other(format!("{build}: {status}")));
+            return Err(Error::Other(format!("`{build}` failed: {status}")));
         }
     }
     let binary = target.join("release").join(program);
@@ -29,7 +30,7 @@ pub(crate) fn find(program: &str) -> Result<PathBuf> {
         Ok(binary)
     } else {
         Err(Error::Other(format!(
-            "there is no {}; run `{build}`",
+            "{} not found; run `{build}`",
             binary.display()
         )))
     }

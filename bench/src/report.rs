@@ -1,4 +1,4 @@
-//! The report of `compare`, as Markdown and as JSON.
+//! Formats benchmark results as Markdown or JSON.
 
 use std::fmt::{self, Write};
 
@@ -8,7 +8,7 @@ use crate::host_info::HostInfo;
 use crate::results::{Results, Row};
 use crate::workloads::Profile;
 
-/// The name of the backend without TLS. Bounds apply only to this backend and to [`TRIMTAB_TLS`].
+/// The plaintext Trimtab backend's name. Bounds only apply to it and [`TRIMTAB_TLS`].
 pub(crate) const TRIMTAB: &str = "trimtab";
 pub(crate) const TRIMTAB_TLS: &str = "trimtab-tls";
 
@@ -31,18 +31,18 @@ pub(crate) struct BackendInfo {
 }
 
 impl Report {
-    /// Returns the host, the versions, and a table for each workload. The tables have medians,
-    /// minimums and maximums.
+    /// Renders the host details, backend versions and a table of medians and ranges for each
+    /// workload.
     pub(crate) fn markdown(&self) -> String {
         let mut text = String::new();
-        // Writing to a string does not fail.
+        // Writing to a `String` can't fail.
         let _written = self.write(&mut text);
         text
     }
 
     fn write(&self, out: &mut String) -> fmt::Result {
         writeln!(out, "{}; {} rounds.\n", self.host, self.profile.rounds)?;
-        writeln!(out, "| | version | on disk when it answers a write |")?;
+        writeln!(out, "| backend | version | persisted before acknowledging a write |")?;
         writeln!(out, "|---|---|---|")?;
         for backend in &self.backends {
             let BackendInfo {
@@ -87,8 +87,8 @@ fn cell(row: &Row, backend: &str) -> String {
     }
 }
 
-/// Formats a value: with up to three digits, or from 1,000 as an integer with commas between
-/// thousands.
+/// Formats a value with three digits, or as an integer with thousands separators if it's 1,000 or
+/// more.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
         1_000.0.. => grouped(value.round() as u64),
@@ -99,7 +99,7 @@ pub(crate) fn number(value: f64) -> String {
     }
 }
 
-/// Formats an integer with commas between thousands, for example `1,234,567`.
+/// Formats an integer with thousands separators, such as `1,234,567`.
 pub(crate) fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_have_three_digits_or_thousands() {
+    fn numbers_use_three_digits_or_thousands_separators() {
         let shown = [0.0, 0.1234, 1.5, 12.34, 123.4, 1_234.5, 1_234_567.0].map(number);
         let expected = ["0", "0.12", "1.50", "12.3", "123", "1,235", "1,234,567"];
         assert_eq!(shown, expected);

@@ -1,14 +1,14 @@
-//! The measured values of a run.
+//! Collects measurements across rounds and backends.
 
 use serde::Serialize;
 
-/// A row of the results: a metric of a workload, with the values of all backends.
+/// Every backend's values for one workload, case and metric.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Row {
     pub(crate) workload: &'static str,
     /// The parameters of the measurement, for example "1 replica, 64 in flight".
     pub(crate) case: String,
-    /// The measured quantity with its unit, for example "latency p99, ms".
+    /// The metric's name and unit, for example "latency p99 (ms)".
     pub(crate) metric: &'static str,
     pub(crate) values: Vec<Values>,
 }
@@ -19,7 +19,7 @@ pub(crate) struct Values {
     pub(crate) by_round: Vec<f64>,
 }
 
-/// All rows, in the order of their first measurement.
+/// All result rows, in insertion order.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Results {
     pub(crate) rows: Vec<Row>,
@@ -55,7 +55,7 @@ impl Results {
         }
     }
 
-    /// The median over all rounds of a backend. `None` if it was not measured.
+    /// Returns a backend's median across rounds, or `None` if it has no data.
     pub(crate) fn median(
         &self,
         backend: &str,
@@ -71,7 +71,7 @@ impl Results {
 }
 
 impl Row {
-    /// Minimum, median and maximum over all rounds of a backend. `None` if they were not measured.
+    /// Returns a backend's minimum, median and maximum across rounds, or `None` if it has no data.
     pub(crate) fn spread(&self, backend: &str) -> Option<[f64; 3]> {
         let values = self
             .values
@@ -91,16 +91,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_of_one_row_have_one_median() {
+    fn rounds_are_aggregated_per_row_and_backend() {
         let mut results = Results::default();
         for value in [1.0, 9.0, 3.0] {
-            results.add(["register", "null"], "1 replica", "rate, /s", value);
+            results.add(["register", "null"], "1 replica", "throughput (ops/s)", value);
         }
-        results.add(["register", "etcd"], "1 replica", "rate, /s", 5.0);
-        results.add(["register", "etcd"], "1 replica", "rate, /s", 6.0);
+        results.add(["register", "etcd"], "1 replica", "throughput (ops/s)", 5.0);
+        results.add(["register", "etcd"], "1 replica", "throughput (ops/s)", 6.0);
         assert_eq!(results.rows.len(), 1);
         assert_eq!(results.rows[0].spread("null"), Some([1.0, 3.0, 9.0]));
-        let median = |backend| results.median(backend, "register", "1 replica", "rate, /s");
+        let median = |backend| results.median(backend, "register", "1 replica", "throughput (ops/s)");
         assert_eq!(median("etcd"), Some(5.5));
         assert_eq!(median("trimtab"), None);
     }

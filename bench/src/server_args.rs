@@ -1,4 +1,4 @@
-//! The flags that choose the measured programs and the disk.
+//! Flags that select the server binaries and data directory.
 
 use std::path::PathBuf;
 
@@ -12,14 +12,14 @@ use crate::release_binary;
 
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
-    /// The trimtab to measure [default: a release build of this tree]
+    /// Trimtab binary to benchmark [default: this workspace's release build]
     #[arg(long, value_name = "BINARY")]
     trimtab: Option<PathBuf>,
-    /// The etcd to compare with
+    /// etcd binary to compare against
     #[arg(long, value_name = "BINARY", default_value = "etcd")]
     etcd: PathBuf,
-    /// Where servers store their data, and so the disk that is measured [default: beside this
-    /// program]
+    /// Directory for server data, which determines the disk under test [default: this executable's
+    /// directory]
     #[arg(long, value_name = "DIR")]
     directory: Option<PathBuf>,
 }
@@ -42,18 +42,18 @@ impl ServerArgs {
         }
     }
 
-    /// Creates a directory for the data of the servers. It is removed on drop.
+    /// Creates a temporary directory for server data, deleted on drop.
     pub(crate) fn create_directory(&self) -> Result<TempDir> {
         let parent = match &self.directory {
             Some(given) => given.clone(),
             None => {
-                let own = std::env::current_exe().map_err(Error::io("finding this program"))?;
+                let own = std::env::current_exe().map_err(Error::io("locate this executable"))?;
                 own.with_file_name("")
             }
         };
         let directory = tempfile::Builder::new()
             .prefix("trimtab-bench-")
             .tempdir_in(parent);
-        directory.map_err(Error::io("creating a directory for data"))
+        directory.map_err(Error::io("create a data directory"))
     }
 }

@@ -11,12 +11,12 @@ use tokio::time::{Instant, sleep};
 use crate::backends::{Client, Watcher};
 use crate::error::{Error, Result};
 
-/// Maximum number of watches that are opened at the same time.
+/// Maximum number of watches to open concurrently.
 pub(crate) const OPENING_MAX: usize = 200;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Opens watches, distributed over the connections of the client. They read nothing yet.
+/// Opens `count` watches across the client's connections, without starting to consume updates.
 pub(crate) async fn open(
     client: &Arc<dyn Client>,
     name: &str,
@@ -30,10 +30,10 @@ pub(crate) async fn open(
         .await
 }
 
-/// Watchers that read all changes. They end on drop.
+/// Watchers that consume updates in the background until dropped.
 pub(crate) struct Watchers {
     progress: Vec<Arc<Progress>>,
-    /// A task ends only with an error.
+    /// The watcher tasks, which only exit on error.
     tasks: JoinSet<Error>,
 }
 
@@ -63,13 +63,13 @@ impl Watchers {
         Self { progress, tasks }
     }
 
-    /// Waits until each watcher has received this number of changes.
+    /// Waits until every watcher has received at least `count` updates.
     pub(crate) async fn wait_for_changes(&mut self, count: u64) -> Result<()> {
         self.wait(|progress| progress.changes.load(Relaxed) >= count)
             .await
     }
 
-    /// Waits until each watcher has this revision, or a later one.
+    /// Waits until every watcher has reached `revision`.
     pub(crate) async fn wait_for_revision(&mut self, revision: u64) -> Result<()> {
         self.wait(|progress| progress.revision.load(Relaxed) >= revision)
             .await
@@ -80,10 +80,10 @@ impl Watchers {
         for progress in &self.progress {
             while !is_done(progress) {
                 if let Some(ended) = self.tasks.try_join_next() {
-                    return Err(ended.unwrap_or_else(Error::other("a watcher")));
+                    return Err(ended.unwrap_or_else(Error::other("join a watcher task")));
                 }
                 if Instant::now() > deadline {
-                    return Err(Error::Timeout("a change".to_owned(), TIMEOUT));
+                    return Err(Error::Timeout("a watch update".to_owned(), TIMEOUT));
                 }
                 sleep(POLL_INTERVAL).await;
             }

@@ -1,4 +1,7 @@
-//! The workloads. Each workload has its own module.
+//! The list of workloads and their sizes.
+//!
+//! Each workload receives a [`Trial`], starts the cluster it needs and records its measurements.
+//! `bounds.rs` looks results up by their case and metric labels, so the two must be kept in sync.
 
 pub(crate) mod deploy;
 pub(crate) mod expiry;
@@ -28,7 +31,7 @@ use crate::error::Result;
 use crate::results::Results;
 
 /// The metric for completed operations per second.
-pub(crate) const RATE: &str = "rate, /s";
+pub(crate) const RATE: &str = "throughput (ops/s)";
 
 /// A workload, and the backends that it measures.
 pub(crate) struct Workload {
@@ -44,121 +47,121 @@ const ALL_BACKENDS: &[&str] = &["null", "trimtab", "etcd"];
 pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "register",
-        description: "instances register: 1, 64 and 512 calls in flight, and 100 instances in a call",
+        description: "registration throughput at 1, 64 and 512 concurrent requests, and in batches of 100",
         backends: ALL_BACKENDS,
         run: |trial| Box::pin(register::run(trial, 1)),
     },
     Workload {
         name: "register-3",
-        description: "the same with 3 replicas",
+        description: "registration throughput with 3 replicas",
         backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(register::run(trial, 3)),
     },
     Workload {
         name: "lookup",
-        description: "64 clients look up a service of 100 instances",
+        description: "lookup throughput for a 100-instance service with 64 clients",
         backends: &["null", "trimtab", "trimtab-tls", "etcd"],
         run: |trial| Box::pin(lookup::run(trial)),
     },
     Workload {
         name: "keepalive",
-        description: "leases are extended without pause",
+        description: "lease renewal throughput",
         backends: ALL_BACKENDS,
         run: |trial| Box::pin(keepalive::run(trial, 1)),
     },
     Workload {
         name: "keepalive-3",
-        description: "the same with 3 replicas",
+        description: "lease renewal throughput with 3 replicas",
         backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(keepalive::run(trial, 3)),
     },
     Workload {
         name: "watch",
-        description: "weights change: the time until the last of 10,000 watchers has the change",
+        description: "time for a weight change to reach 10,000 watchers",
         backends: ALL_BACKENDS,
         run: |trial| Box::pin(watch::weights(trial)),
     },
     Workload {
         name: "instance",
-        description: "an instance changes, 100 ms after the last of 10,000 watchers had the last change",
+        description: "time for an instance change to reach 10,000 watchers, with 100 ms between changes",
         backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(watch::instance(trial, 1)),
     },
     Workload {
         name: "instance-x10",
-        description: "the same with 100,000 watchers",
+        description: "time for an instance change to reach 100,000 watchers",
         backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(watch::instance(trial, 10)),
     },
     Workload {
         name: "xds",
-        description: "weights change: server CPU for 5,000 xDS clients, and for as many callers with the crate",
+        description: "server CPU per weight change for 5,000 xDS clients vs. 5,000 Rust clients",
         backends: &["trimtab"],
         run: |trial| Box::pin(xds::run(trial)),
     },
     Workload {
         name: "deploy",
-        description: "1,000 instances are replaced in 10 s while 5,000 callers watch, with a rollback",
+        description: "rollback latency for 5,000 callers while 1,000 instances are replaced in 10 s",
         backends: &["trimtab"],
         run: |trial| Box::pin(deploy::run(trial)),
     },
     Workload {
         name: "herd",
-        description: "10,000 callers connect to 3 replicas in one second, while keepalives and writes go on",
+        description: "impact on keepalives and writes when 10,000 callers connect to 3 replicas in 1 s",
         backends: &["trimtab-tls"],
         run: |trial| Box::pin(herd::run(trial)),
     },
     Workload {
         name: "learners",
-        description: "the CPU time of the leader, without and with 10,000 callers on replicas without a vote",
+        description: "leader CPU with and without 10,000 callers on learners",
         backends: &["trimtab"],
         run: |trial| Box::pin(learners::run(trial)),
     },
     Workload {
         name: "memory",
-        description: "memory of an instance; time from a start after SIGKILL to the first correct answer",
+        description: "memory per instance, and time to serve a correct lookup when restarted after SIGKILL",
         backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(memory::run(trial)),
     },
     Workload {
         name: "expiry",
-        description: "40 of 100 instances of each service send no more keepalives, while others go on",
+        description: "removal time and request latency when 40% of each service's leases expire",
         backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(expiry::run(trial)),
     },
     Workload {
         name: "failover",
-        description: "the leader of 3 replicas is killed, or stops: the time until writes succeed",
+        description: "time until writes resume after the leader of 3 replicas is killed or frozen",
         backends: &["trimtab", "trimtab-tls", "etcd"],
         run: |trial| Box::pin(failover::run(trial)),
     },
     Workload {
         name: "reconnect",
-        description: "the leader of 3 replicas is killed: the time until all of its watchers watch again",
+        description: "time for watchers to reconnect after the leader of 3 replicas is killed",
         backends: &["trimtab", "trimtab-tls"],
         run: |trial| Box::pin(reconnect::run(trial)),
     },
     Workload {
         name: "pick",
-        description: "the CPU time of a pick, and of a call through the balancer and over a tonic channel",
+        description: "client CPU per pick, and per request with the balancer vs. a tonic channel",
         backends: &["trimtab"],
         run: |trial| Box::pin(pick::run(trial)),
     },
     Workload {
         name: "rollouts",
-        description: "1,000 rollouts bake while callers report: the CPU time of the leader of 3 replicas",
+        description: "leader CPU for 1,000 concurrent rollouts on 3 replicas",
         backends: &["trimtab"],
         run: |trial| Box::pin(rollouts::run(trial)),
     },
     Workload {
         name: "dependencies",
-        description: "1,000 services each call 10 others: the CPU time of the leader of 3 replicas",
+        description: "leader CPU for 1,000 services with 10 dependencies each on 3 replicas",
         backends: &["trimtab"],
         run: |trial| Box::pin(rollouts::dependencies::run(trial)),
     },
     Workload {
         name: "long-windows",
-        description: "the CPU time that the long windows of alarms add for 1,000 services",
+        description: "CPU overhead of long alarm windows for 1,000 services",
         backends: &["trimtab"],
         run: |trial| Box::pin(long_windows::run(trial)),
     },
@@ -174,7 +177,7 @@ pub(crate) struct Trial<'a> {
     pub(crate) workload: &'static str,
     pub(crate) backend: &'a dyn Backend,
     pub(crate) profile: &'a Profile,
-    /// An empty directory for the data of the servers.
+    /// An empty directory for server data.
     pub(crate) directory: &'a Path,
     pub(crate) results: &'a mut Results,
 }
@@ -189,47 +192,46 @@ impl<'a> Trial<'a> {
         self.results.add(key, case, metric, value);
     }
 
-    /// Records the results of a closed loop. Each request had `each` operations.
+    /// Records throughput and server CPU for a closed loop with `each` operations per request.
     fn record_loop(&mut self, case: &str, done: &ClosedLoop, each: usize) {
         let rate = done.rate() * each as f64;
         let operations = done.requests as f64 * each as f64;
         let cpu = done.server_cpu.as_secs_f64() * 1e6 / operations.max(1.0);
         self.record(case, RATE, rate);
-        self.record(case, "server CPU of each, us", cpu);
+        self.record(case, "server CPU per operation (us)", cpu);
     }
 }
 
-/// The sizes of the workloads.
+/// Workload sizes and durations.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Profile {
-    /// Number of runs of each workload with each backend.
+    /// Number of runs per workload and backend.
     pub(crate) rounds: usize,
-    /// The duration of a closed loop.
+    /// How long each closed loop runs.
     pub(crate) duration: Duration,
     /// Number of leases in `keepalive`.
     pub(crate) leases: usize,
     pub(crate) watchers: usize,
-    /// Number of changes that the watchers get.
+    /// Number of changes sent to watchers.
     pub(crate) changes: u32,
-    /// Number of instances that `deploy` replaces, and that send keepalives in `herd`.
+    /// Number of instances replaced in `deploy` and kept alive in `herd`.
     pub(crate) fleet: usize,
-    /// Number of writes in each measurement of `learners`.
+    /// Number of writes per measurement in `learners`.
     pub(crate) writes: u32,
     /// Number of instances in `memory`.
     pub(crate) instances: usize,
     /// Number of leases that expire together in `expiry`.
     pub(crate) expiring: usize,
-    /// TTL of the expiring leases. All of them must be registered before the first lease expires.
+    /// TTL of the expiring leases, which must be longer than it takes to register them all.
     pub(crate) expiring_ttl: Duration,
     /// Number of leader failures of each kind in `failover`.
     pub(crate) failovers: usize,
-    /// Number of comparisons in `pick` between calls through the balancer and calls over a tonic
-    /// channel.
+    /// Number of samples per case in `pick`.
     pub(crate) request_rounds: usize,
     pub(crate) rollouts: usize,
-    /// The step time of the rollouts. Below 5 s, it is also the length of their intervals.
+    /// Rollout step duration. If it's under 5 s, it also sets the analysis interval.
     pub(crate) rollout_step: Duration,
-    /// How long the rollouts are measured. Each one stores a checkpoint once a minute.
+    /// How long to measure rollouts, each of which writes a checkpoint once a minute.
     pub(crate) rollout_duration: Duration,
 }
 
@@ -254,7 +256,7 @@ impl Profile {
         }
     }
 
-    /// Small sizes, to check only that each workload works.
+    /// Returns a small profile for smoke tests.
     pub(crate) fn quick() -> Self {
         Self {
             rounds: 1,

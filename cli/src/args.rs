@@ -366,7 +366,9 @@ pub(crate) fn service_groups(operands: &[String]) -> Result<Vec<(&str, &str)>, C
             operand.split_once('=').ok_or_else(|| {
                 CliError::new(
                     ErrorReason::Usage,
-                    format!("invalid argument {operand:?}: expected SERVICE=GROUP, such as catalog=v42"),
+                    format!(
+                        "invalid argument {operand:?}: expected SERVICE=GROUP, such as catalog=v42"
+                    ),
                 )
                 .hint("for a single service, you can also use SERVICE GROUP")
             })

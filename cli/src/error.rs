@@ -284,10 +284,10 @@ fn connection_hint(error: &Error) -> Option<&'static str> {
             "traffic is still flowing. Find the replicas that are down with `trimtab cluster \
              status`, and restart them with their existing data directories",
         ),
-        Error::Unavailable { .. } => {
-            Some("check that the replicas are running, and that --endpoints or TRIMTAB_ENDPOINTS \
-                 points to them")
-        }
+        Error::Unavailable { .. } => Some(
+            "check that the replicas are running, and that --endpoints or TRIMTAB_ENDPOINTS \
+                 points to them",
+        ),
         _ => None,
     }
 }

@@ -220,8 +220,12 @@ fn to_json<T: Serialize>(value: &T, pretty: bool) -> Result<String, CliError> {
     } else {
         serde_json::to_string(value)
     };
-    result
-        .map_err(|error| CliError::new(ErrorReason::Failed, format!("failed to serialize JSON: {error}")))
+    result.map_err(|error| {
+        CliError::new(
+            ErrorReason::Failed,
+            format!("failed to serialize JSON: {error}"),
+        )
+    })
 }
 
 /// Writes to stdout. A closed pipe maps to [`ErrorReason::BrokenPipe`], so that

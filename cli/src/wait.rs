@@ -24,8 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// summary.
 const EXTRA_WAIT_SHOWN_MIN: Duration = Duration::from_secs(1);
 
-const HINT: &str =
-    "the change was applied. Increase --timeout to wait longer, or inspect the callers with \
+const HINT: &str = "the change was applied. Increase --timeout to wait longer, or inspect the callers with \
      `trimtab status`";
 
 /// How far a change has propagated to callers.

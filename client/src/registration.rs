@@ -230,7 +230,9 @@ impl RegistrationBuilder {
     pub(crate) fn prepare(mut self) -> Result<Registration, Error> {
         if let Some(ttl) = self.ttl {
             let converted = prost_types::Duration::try_from(ttl).map_err(|_| {
-                Error::invalid(format!("invalid TTL {ttl:?}: must be between 3 seconds and 10 minutes"))
+                Error::invalid(format!(
+                    "invalid TTL {ttl:?}: must be between 3 seconds and 10 minutes"
+                ))
             })?;
             self.request.ttl = Some(converted);
         }

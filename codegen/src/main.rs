@@ -47,7 +47,9 @@ fn outdated() -> Files {
 
 fn root() -> &'static Path {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
-    package.parent().expect("crate should be inside the repository")
+    package
+        .parent()
+        .expect("crate should be inside the repository")
 }
 
 fn read(path: &str) -> String {

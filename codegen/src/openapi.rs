@@ -23,8 +23,12 @@ pub(crate) fn description() -> Value {
     let source: Value = toml::from_str(&source).expect("failed to parse openapi.toml");
     let mut paths = json!({});
     for definition in source["operation"].as_array().expect("operations") {
-        let route = definition["route"].as_str().expect("operation should have a route");
-        let (method, path) = route.split_once(' ').expect("route should be `METHOD PATH`");
+        let route = definition["route"]
+            .as_str()
+            .expect("operation should have a route");
+        let (method, path) = route
+            .split_once(' ')
+            .expect("route should be `METHOD PATH`");
         paths[path][method.to_lowercase()] = operation(path, definition, &source);
     }
     let mut all = message_schemas();
@@ -41,7 +45,10 @@ pub(crate) fn description() -> Value {
 
 fn operation(path: &str, source: &Value, common: &Value) -> Value {
     let content = |media_type: &str, schema: Value| json!({media_type: {"schema": schema}});
-    let response = match source["response"].as_str().expect("operation should have a response") {
+    let response = match source["response"]
+        .as_str()
+        .expect("operation should have a response")
+    {
         media_type if media_type.contains('/') => content(media_type, json!({})),
         message => content("application/json", reference(message)),
     };
@@ -100,7 +107,8 @@ fn add_referenced(value: &Value, all: &Map<String, Value>, used: &mut Map<String
 }
 
 fn message_schemas() -> Map<String, Value> {
-    let files = protox::compile(PROTO, [crate::root().join("proto")]).expect("failed to compile .proto files");
+    let files = protox::compile(PROTO, [crate::root().join("proto")])
+        .expect("failed to compile .proto files");
     let public = files.file.iter().filter(|file| {
         json::PACKAGES
             .iter()

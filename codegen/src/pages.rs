@@ -55,8 +55,11 @@ pub(crate) fn http_paths(api: &Value) -> String {
             write!(page, "\n## `{method} {path}`\n\n{summary}.\n").expect("written");
             let rows = field_rows(api, operation);
             if !rows.is_empty() {
-                write!(page, "\n| Field | Type | Description |\n|---|---|---|\n{rows}")
-                    .expect("written");
+                write!(
+                    page,
+                    "\n| Field | Type | Description |\n|---|---|---|\n{rows}"
+                )
+                .expect("written");
             }
         }
     }

@@ -26,8 +26,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Builds a client from the kubeconfig or the Pod's service account, without connecting.
 pub(crate) async fn client() -> Result<Client, Box<dyn Error>> {
     let mut config = Config::infer().await.map_err(|error| {
-        format!("failed to load the Kubernetes configuration: {error}; set KUBECONFIG or run inside \
-             a Pod")
+        format!(
+            "failed to load the Kubernetes configuration: {error}; set KUBECONFIG or run inside \
+             a Pod"
+        )
     })?;
     config.connect_timeout = Some(CONNECT_TIMEOUT);
     config.read_timeout = Some(READ_TIMEOUT);
@@ -42,10 +44,7 @@ pub(crate) async fn client() -> Result<Client, Box<dyn Error>> {
 pub(crate) fn describe(error: &(dyn Error + 'static)) -> String {
     match (error.downcast_ref(), error.source()) {
         (Some(kube::Error::Api(status)), _) => match status.message.as_str() {
-            "" => format!(
-                "API server returned status {} with no message",
-                status.code
-            ),
+            "" => format!("API server returned status {} with no message", status.code),
             message => message.to_owned(),
         },
         (_, Some(cause)) => describe(cause),

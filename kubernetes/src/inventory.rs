@@ -143,7 +143,9 @@ impl Inventory {
     pub(crate) fn problem(&self) -> Option<String> {
         for (name, namespace) in &self.namespaces {
             if namespace.problem.is_none() {
-                return Some(format!("waiting for the initial Pod list in namespace {name}"));
+                return Some(format!(
+                    "waiting for the initial Pod list in namespace {name}"
+                ));
             }
         }
 

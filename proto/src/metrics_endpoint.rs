@@ -8,7 +8,8 @@ pub const KEY: &str = "trimtab.metrics";
 pub const PROBES_KEY: &str = "trimtab.probes";
 
 /// Describes the syntax that [`parse`] accepts, for error messages.
-pub const RULE: &str = "/PATH or :PORT/PATH, where the path is up to 200 characters from [A-Za-z0-9/._~-]";
+pub const RULE: &str =
+    "/PATH or :PORT/PATH, where the path is up to 200 characters from [A-Za-z0-9/._~-]";
 
 const PATH_BYTES_MAX: usize = 200;
 

@@ -384,7 +384,10 @@ impl Writer {
         // Writes are retried every second, so only log the first failure in a row.
         let mut before = self.shared.problem.lock();
         if let (None, Some(problem)) = (&*before, &problem) {
-            tracing::warn!(problem, "failed to write the audit log; changes are still accepted");
+            tracing::warn!(
+                problem,
+                "failed to write the audit log; changes are still accepted"
+            );
         }
         *before = problem;
     }

@@ -274,8 +274,7 @@ impl ServeArgs {
             return Ok(None);
         };
         if self.insecure {
-            let rule =
-                "has no effect with --tls; to accept plaintext during a migration, use \
+            let rule = "has no effect with --tls; to accept plaintext during a migration, use \
                  --allow-plaintext";
             return Err(invalid("--insecure", "true", rule));
         }
@@ -342,7 +341,10 @@ impl ServeArgs {
             ("--allow-plaintext", self.allow_plaintext),
         ];
         match needs_tls.into_iter().find(|(_, is_set)| *is_set) {
-            Some((setting, _)) => Err(ConfigError::Requires { setting, needed: "--tls" }),
+            Some((setting, _)) => Err(ConfigError::Requires {
+                setting,
+                needed: "--tls",
+            }),
             None => Ok(()),
         }
     }
@@ -404,7 +406,8 @@ impl ServeArgs {
 
         if !(1..=99).contains(&settings.mass_expiry_percent) {
             let percent = settings.mass_expiry_percent.to_string();
-            let rule = "must be 1 to 99; to disable mass-expiry protection, use --mass-expiry-hold 0s";
+            let rule =
+                "must be 1 to 99; to disable mass-expiry protection, use --mass-expiry-hold 0s";
             return Err(invalid("--mass-expiry-percent", percent, rule));
         }
         if settings.mass_expiry_min == 0 {

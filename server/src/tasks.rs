@@ -162,11 +162,7 @@ impl TaskFailures {
 
     fn record_restart(&self, name: &'static str, panic: &(dyn Any + Send)) {
         let message = panic_message(panic);
-        error!(
-            task = name,
-            error = message,
-            "task panicked; restarting it"
-        );
+        error!(task = name, error = message, "task panicked; restarting it");
         self.restarted.lock().insert(
             name,
             LastPanic {

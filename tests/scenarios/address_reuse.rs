@@ -1,5 +1,4 @@
-//! A process dies, and another process gets its address. No call for the first process may reach
-//! the second one.
+//! A process that reuses a dead instance's address must not receive that instance's traffic.
 
 use std::time::Duration;
 
@@ -15,10 +14,10 @@ use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::instance::Instance;
 
-/// The longest TTL. No test waits until it expires.
+/// The maximum TTL, so that leases never expire during a test.
 const TTL: Duration = Duration::from_secs(600);
 
-/// A server and its registration. Dropping this value simulates the end of a process.
+/// A server and its registration. Dropping it simulates a crash.
 struct Process {
     server: Instance,
     id: String,
@@ -26,8 +25,7 @@ struct Process {
 }
 
 impl Process {
-    /// Starts and registers a server. All servers run in the test process, so each registration has
-    /// its own process id.
+    /// Starts and registers a server, using `number` as a fake PID since it really runs in-process.
     async fn start(
         cluster: &Cluster,
         (service, group): (&str, &str),
@@ -63,8 +61,8 @@ fn status_of(status: &DescribeResponse, id: &str) -> Option<InstanceStatus> {
     detail.map(|detail| detail.instance().status())
 }
 
-/// Kills processes of `catalog`, and starts other processes at their addresses. Returns the new
-/// processes after the registry has removed the old instances and the caller uses the new view.
+/// Kills the `dead` processes and starts replacements at the same addresses. Returns them once the
+/// caller has a view without the old instances.
 async fn replace(
     cluster: &Cluster,
     balancer: &Balancer,
@@ -87,7 +85,7 @@ async fn replace(
             let status = cluster.operator().describe("catalog").await;
             let status = status.expect("described");
             for id in &ids {
-                // The registry must remove the instance instead of making it SUSPECT.
+                // The instance must be removed outright, without first becoming suspect.
                 assert_ne!(status_of(&status, id), Some(InstanceStatus::Suspect));
             }
             status
@@ -104,7 +102,7 @@ async fn replace(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn address_reused_by_another_service_gets_no_calls_to_the_dead_instance() {
+async fn service_reusing_an_address_receives_no_stray_traffic() {
     let cluster = Cluster::start(1).await;
     let service = ("catalog", "v1");
     let dead = Process::start(&cluster, service, 1, &unused_address().to_string()).await;
@@ -127,10 +125,10 @@ async fn address_reused_by_another_service_gets_no_calls_to_the_dead_instance() 
     assert_eq!(others[0].server.requests(), before);
 }
 
-/// Three of four instances die together. Without the reuse of their addresses, mass-expiry
-/// protection would delay their removal, and the caller would keep them.
+/// Losing three of four instances would normally trigger mass-expiry protection, and the caller
+/// would keep using them. Address reuse must override both.
 #[tokio::test(flavor = "multi_thread")]
-async fn addresses_reused_by_release_without_weight_get_no_calls_when_three_die_together() {
+async fn address_reuse_overrides_mass_expiry_protection() {
     let cluster = Cluster::start(1).await;
     let mut v1 = Vec::new();
     for number in 1..=4 {
@@ -164,10 +162,9 @@ async fn addresses_reused_by_release_without_weight_get_no_calls_when_three_die_
     assert_eq!(requests(), before);
 }
 
-/// The process dies while no replica runs, so no replica sees its connections close. Its TTL is 10
-/// minutes.
+/// No replica is up to see the dead process disconnect, and its lease has 10 minutes left.
 #[tokio::test(flavor = "multi_thread")]
-async fn reused_address_is_taken_at_once_from_process_that_died_while_the_registry_was_down() {
+async fn address_reuse_evicts_an_instance_that_died_during_a_registry_outage() {
     let mut cluster = Cluster::start(1).await;
     let dead = Process::start(
         &cluster,
@@ -197,8 +194,7 @@ async fn reused_address_is_taken_at_once_from_process_that_died_while_the_regist
     eventually("the dead instance to be removed", instances, is_gone).await;
 }
 
-/// Registers an instance with the certificate of its service, and sends no keepalives. The client
-/// connects from 127.0.0.1.
+/// Registers an instance from 127.0.0.1 with its service's certificate, and sends no keepalives.
 async fn register_as(cluster: &Cluster, service: &str, id: &str, address: &str) -> v1::LeaseRef {
     let channel = cluster.channel_as(1, &format!("service/{service}"));
     let request = RegisterRequest {
@@ -224,7 +220,7 @@ async fn register_as(cluster: &Cluster, service: &str, id: &str, address: &str) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn service_takes_address_of_another_service_only_from_its_host() {
+async fn cross_service_address_takeover_requires_the_same_host() {
     let cluster = Cluster::start_secure(1).await;
     register_as(&cluster, "catalog", "a", "127.0.0.1:9").await;
     register_as(&cluster, "catalog", "b", "127.0.0.2:9").await;
@@ -234,7 +230,7 @@ async fn service_takes_address_of_another_service_only_from_its_host() {
         let status = cluster.operator().describe("catalog").await;
         status.expect("described")
     };
-    // No instance sends keepalives.
+    // Neither `a` nor `b` sends keepalives, but only `a` is on the host that `cart` connects from.
     let taken = eventually("a to be removed", status, |status| {
         status_of(status, "a").is_none()
     })
@@ -243,9 +239,9 @@ async fn service_takes_address_of_another_service_only_from_its_host() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn service_takes_address_with_a_host_name_only_if_the_name_resolves_to_its_host() {
+async fn hostname_takeover_requires_it_to_resolve_to_the_client() {
     let cluster = Cluster::start_secure(1).await;
-    // The resolver reads this name as 127.0.0.2, without a name server.
+    // This hostname resolves to 127.0.0.2 without a DNS lookup.
     let other_host = "0x7f000002:9";
     register_as(&cluster, "catalog", "a", "localhost:9").await;
     register_as(&cluster, "catalog", "b", other_host).await;
@@ -260,9 +256,9 @@ async fn service_takes_address_with_a_host_name_only_if_the_name_resolves_to_its
     assert_eq!(status_of(&taken, "b"), Some(InstanceStatus::Ready));
 }
 
-/// The address is not that of the connections, as with NAT.
+/// The registered address differs from the connection's source address, as it would behind NAT.
 #[tokio::test(flavor = "multi_thread")]
-async fn address_reused_without_proof_raises_an_alarm_whose_command_ends_the_conflict() {
+async fn unverified_address_reuse_raises_an_alarm_that_draining_resolves() {
     let cluster = Cluster::start_secure(1).await;
     let dead = register_as(&cluster, "catalog", "a", "127.0.0.2:9").await;
     register_as(&cluster, "cart", "b", "127.0.0.2:9").await;
@@ -283,8 +279,8 @@ async fn address_reused_without_proof_raises_an_alarm_whose_command_ends_the_con
         }
     }
 
-    // The stream ends as after the death of the process. That counts only for a renewed lease, so
-    // the answer must come first.
+    // Close the keepalive stream to simulate a crash. This only affects leases that the stream has
+    // renewed, so wait for the response first.
     let keepalive = v1::KeepaliveRequest {
         leases: vec![dead],
         ..Default::default()
@@ -292,7 +288,7 @@ async fn address_reused_without_proof_raises_an_alarm_whose_command_ends_the_con
     let mut client = RegistrationClient::new(cluster.channel_as(1, "service/catalog"));
     let responses = client.keepalive(tokio_stream::iter([keepalive])).await;
     let response = responses.expect("a stream").into_inner().message().await;
-    assert_eq!(response.expect("renewed").expect("an answer").lost, []);
+    assert_eq!(response.expect("renewed").expect("a response").lost, []);
     let names_dead_instance =
         |alarm: &String| alarm.ends_with("instance drain catalog a --for 600s");
     for service in ["catalog", "cart"] {
@@ -305,7 +301,7 @@ async fn address_reused_without_proof_raises_an_alarm_whose_command_ends_the_con
     }
     let status = cluster.operator().describe("catalog").await;
     let status = status_of(&status.expect("described"), "a");
-    assert_eq!(status, Some(InstanceStatus::Suspect), "cart cannot end it");
+    assert_eq!(status, Some(InstanceStatus::Suspect), "cart must not evict it");
 
     let drain = Adjustment::Drain(Some(TTL));
     cluster.adjust("catalog", "a", drain).await;
@@ -313,7 +309,7 @@ async fn address_reused_without_proof_raises_an_alarm_whose_command_ends_the_con
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn status_names_processes_that_share_an_address_and_both_send_keepalives() {
+async fn live_processes_sharing_an_address_raise_an_alarm() {
     let cluster = Cluster::start(1).await;
     let register = async |service: &str, id: &str, process_id| {
         let client = Client::new(&cluster.endpoints()).expect("a client");
@@ -330,14 +326,14 @@ async fn status_names_processes_that_share_an_address_and_both_send_keepalives()
     assert_eq!(alarms("catalog").await, []);
 
     let _c = register("cart", "c", 2).await;
-    // The registry waits less than this time for a keepalive of the older instances.
+    // Outlast the time that the registry gives the older instances to send a keepalive.
     tokio::time::sleep(Duration::from_secs(3)).await;
     for service in ["catalog", "cart"] {
         let alarms = alarms::text(&alarms(service).await);
         for part in [
             "127.0.0.1:9",
-            "instance a of catalog v1",
-            "instance c of cart v1",
+            " a (catalog v1)",
+            " c (cart v1)",
             "trimtab instance drain catalog a",
         ] {
             assert!(alarms.contains(part), "{part} is not in {alarms}");

@@ -1,5 +1,4 @@
-//! The audit file: each replica writes every change, with the identity from the certificate of the
-//! client.
+//! Every replica's audit log records each change, along with the client's authenticated identity.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -16,22 +15,21 @@ use trimtab_proto::v1::{
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::eventually;
 
-/// The lines of a replica's audit file. Skips a line that is not complete yet.
+/// Parses a replica's audit log, skipping any partially written line.
 fn lines(cluster: &Cluster, id: u64) -> Vec<Value> {
     let text = fs::read_to_string(cluster.audit_file(id)).unwrap_or_default();
     let lines = text.lines().map(serde_json::from_str);
     lines.filter_map(Result::ok).collect()
 }
 
-/// The changes in the audit file of a replica.
+/// Returns the audit entries that record a committed change.
 fn changes(cluster: &Cluster, id: u64) -> Vec<Value> {
     let mut lines = lines(cluster, id);
     lines.retain(|line| !line["revision"].is_null());
     lines
 }
 
-/// Waits until the file of each replica has `count` changes. Returns the changes in the file of the
-/// first replica.
+/// Waits until every replica has logged the same `count` changes, and returns them.
 async fn changes_of_all(cluster: &Cluster, count: usize) -> Vec<Value> {
     let read = async || cluster.running().into_iter().map(|id| changes(cluster, id));
     let read = async || read().await.collect::<Vec<_>>();
@@ -56,7 +54,7 @@ async fn switch(cluster: &Cluster, replica: u64, group: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn audit_files_of_all_replicas_have_the_same_changes_once() {
+async fn every_replica_logs_each_change_exactly_once() {
     let mut cluster = Cluster::start_secure(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(2, "catalog", "v2", "b").await;
@@ -79,14 +77,14 @@ async fn audit_files_of_all_replicas_have_the_same_changes_once() {
     }
     assert_eq!(changes[3]["weights"]["v2"], 10_000);
 
-    // A restarted replica applies its log again. It must not write a change twice.
+    // Replaying the Raft log after a restart must not duplicate audit entries.
     cluster.stop(2).await;
     switch(&cluster, 1, "v1").await;
     cluster.restart(2).await;
     switch(&cluster, 1, "v2").await;
     changes_of_all(&cluster, 7).await;
 
-    // A log collector moves the file.
+    // Simulate log rotation.
     for id in 1..=3 {
         let file = cluster.audit_file(id);
         fs::rename(&file, file.with_extension("old")).expect("moved");
@@ -96,7 +94,7 @@ async fn audit_files_of_all_replicas_have_the_same_changes_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn registrations_and_their_ends_are_in_the_audit_file() {
+async fn registrations_and_removals_are_logged() {
     let cluster = Cluster::start_secure(1).await;
     let mut cart = RegistrationClient::new(cluster.channel_as(1, "service/cart"));
     let mut leases = Vec::new();
@@ -109,7 +107,7 @@ async fn registrations_and_their_ends_are_in_the_audit_file() {
                 address: address_of(id),
                 ..Instance::default()
             }),
-            // The shortest TTL.
+            // The minimum TTL, so that `b` expires quickly.
             ttl: Some(prost_types::Duration {
                 seconds: 3,
                 nanos: 0,
@@ -159,7 +157,7 @@ async fn registrations_and_their_ends_are_in_the_audit_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refused_requests_are_in_the_audit_file_with_the_identity() {
+async fn denied_requests_are_logged_with_the_identity() {
     let cluster = Cluster::start_secure(1).await;
     let mut client = RoutingClient::new(cluster.channel_as(1, "service/cart"));
     for _ in 0..3 {
@@ -178,7 +176,7 @@ async fn refused_requests_are_in_the_audit_file_with_the_identity() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_of_operators_and_connections_of_revoked_clients_have_the_address() {
+async fn operator_requests_and_revoked_connections_log_the_client_address() {
     let cluster = Cluster::start_secure(1).await;
     let cart = "spiffe://trimtab/service/cart";
     let revoked = cluster.operator().revoke(cart, false).await;
@@ -206,7 +204,7 @@ async fn requests_of_operators_and_connections_of_revoked_clients_have_the_addre
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn audit_file_that_cannot_be_written_raises_an_alarm_and_changes_continue() {
+async fn unwritable_audit_log_raises_an_alarm_without_blocking_changes() {
     let cluster = Cluster::start_secure(1).await;
     let file = cluster.audit_file(1);
     fs::create_dir(&file).expect("created");
@@ -231,7 +229,7 @@ async fn audit_file_that_cannot_be_written_raises_an_alarm_and_changes_continue(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn audit_file_that_blocks_raises_an_alarm_and_changes_continue() {
+async fn stalled_audit_log_raises_an_alarm_without_blocking_changes() {
     let cluster = Cluster::start_secure(1).await;
     let file = cluster.audit_file(1);
     let created = std::process::Command::new("mkfifo").arg(&file).status();
@@ -246,8 +244,8 @@ async fn audit_file_that_blocks_raises_an_alarm_and_changes_continue() {
         let status = cluster.operator().cluster_status().await;
         trimtab_tests::alarms::text(&status.expect("a status").alarms)
     };
-    eventually("an alarm", alarms, |text| text.contains("audit file")).await;
+    eventually("an alarm", alarms, |text| text.contains("audit log")).await;
     cluster.register(1, "catalog", "v1", "b").await;
     pipe.read_exact(&mut [0; 8_192]).expect("read");
-    eventually("no alarm", alarms, |text| !text.contains("audit file")).await;
+    eventually("no alarm", alarms, |text| !text.contains("audit log")).await;
 }

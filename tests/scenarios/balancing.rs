@@ -1,5 +1,4 @@
-//! Load balancing of the client crate, with real instances and a real registry: weights, dead
-//! instances and outages.
+//! End-to-end load balancing with the client crate: weights, dead instances and registry outages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +14,7 @@ use trimtab_tests::eventually::{eventually, until};
 use trimtab_tests::instance::Instance;
 use trimtab_tests::traffic::Traffic;
 
-/// Starts and registers the given number of instances for each group. The first group registers
-/// first.
+/// Starts and registers the given number of instances for each group, in order.
 async fn instances(cluster: &Cluster, groups: &[(&str, usize)]) -> Vec<(String, Instance)> {
     let mut started = Vec::new();
     for (group, count) in groups {
@@ -32,13 +30,12 @@ async fn instances(cluster: &Cluster, groups: &[(&str, usize)]) -> Vec<(String, 
     started
 }
 
-/// The number of answered calls, by the revision of the view that the call used, and by the group
-/// that answered.
+/// Response counts, keyed by the view revision used for the pick and then by group.
 type Counts = BTreeMap<u64, BTreeMap<String, u64>>;
 
 async fn call(client: &mut CatalogClient<Balancer>, counts: &mut Counts) {
     let request = GetItemRequest { item_id: 7 };
-    let response = client.get_item(request).await.expect("no call fails");
+    let response = client.get_item(request).await.expect("no request fails");
     let picked = response
         .extensions()
         .get::<PickInfo>()
@@ -49,7 +46,7 @@ async fn call(client: &mut CatalogClient<Balancer>, counts: &mut Counts) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_caller_keeps_the_weights_within_a_call_or_two() {
+async fn every_caller_matches_the_weights_to_within_a_few_requests() {
     let cluster = Cluster::start(1).await;
     let _instances = instances(&cluster, &[("v1", 5), ("v2", 1), ("v3", 2)]).await;
     let stop = Arc::new(AtomicBool::new(false));
@@ -82,18 +79,17 @@ async fn every_caller_keeps_the_weights_within_a_call_or_two() {
         routes.insert(revision, weights);
         let count = || made.each_ref().map(|made| made.load(Ordering::Relaxed));
         let before = count();
-        until("100 more calls of each caller", || {
+        until("100 more requests from each caller", || {
             (count().iter().zip(before)).all(|(now, before)| *now > before + 100)
         })
         .await;
     }
     stop.store(true, Ordering::Relaxed);
     for caller in callers {
-        let counts = caller.await.expect("no call failed");
+        let counts = caller.await.expect("no request failed");
         let mut checked = 0;
         for (revision, groups) in counts {
-            // Before the first shift, v1 has all weight, because it is the first group of the
-            // service.
+            // v1 registered first, so it receives all traffic until the first shift.
             let first: &[(&str, u32)] = &[("v1", 10_000)];
             let weights = routes.get(&revision).copied().unwrap_or(first);
             let run: u64 = groups.values().sum();
@@ -120,7 +116,7 @@ async fn every_caller_keeps_the_weights_within_a_call_or_two() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_idempotent_call_fails_when_instances_are_killed_one_by_one() {
+async fn idempotent_requests_succeed_as_instances_are_killed() {
     let cluster = Cluster::start(1).await;
     let mut instances = instances(&cluster, &[("v1", 4)]).await;
     let client = Client::new(&cluster.endpoints()).expect("valid");
@@ -153,7 +149,7 @@ async fn no_idempotent_call_fails_when_instances_are_killed_one_by_one() {
         instance.kill();
         let seen = survivor.requests();
         eventually(
-            "calls to go on",
+            "traffic to continue",
             async || survivor.requests(),
             |requests| *requests > seen + 50,
         )
@@ -161,12 +157,12 @@ async fn no_idempotent_call_fails_when_instances_are_killed_one_by_one() {
     }
     stop.store(true, Ordering::Relaxed);
     for caller in callers {
-        caller.await.expect("no call failed");
+        caller.await.expect("no request failed");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn traffic_goes_on_without_a_registry_and_follows_it_when_it_is_back() {
+async fn traffic_survives_a_registry_outage_and_follows_later_changes() {
     let mut cluster = Cluster::start(3).await;
     let _instances = instances(&cluster, &[("v1", 2), ("v2", 2)]).await;
     let client = Client::new(&cluster.endpoints()).expect("valid");
@@ -206,7 +202,7 @@ async fn traffic_goes_on_without_a_registry_and_follows_it_when_it_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn drained_instance_gets_no_calls_after_all_acks() {
+async fn drained_instance_receives_no_traffic_after_all_acks() {
     let cluster = Cluster::start(1).await;
     let instances = instances(&cluster, &[("v1", 3)]).await;
     let client = Client::new(&cluster.endpoints()).expect("valid");
@@ -228,17 +224,17 @@ async fn drained_instance_gets_no_calls_after_all_acks() {
     cluster
         .adjust("catalog", &instances[0].0, Adjustment::Undrain)
         .await;
-    // A picker uses only connected endpoints, so the instance may need a short time.
+    // The picker only uses connected endpoints, so allow time to reconnect.
     let picker = client.service("catalog").connect_picker().await;
     let picker = picker.expect("known");
     let pick = async || picker.pick().await.expect("an instance");
     let is_back = |picked: &PickedEndpoint| picked.instance_id() == instances[0].0;
-    let picked = eventually("the instance to get calls again", pick, is_back).await;
+    let picked = eventually("the instance to receive traffic again", pick, is_back).await;
     picked.success();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn drained_instance_gets_no_calls_after_an_election() {
+async fn drain_survives_an_election() {
     let mut cluster = Cluster::start(3).await;
     let instances = instances(&cluster, &[("v1", 2)]).await;
     let client = Client::new(&cluster.endpoints()).expect("valid");
@@ -247,7 +243,7 @@ async fn drained_instance_gets_no_calls_after_an_election() {
     cluster
         .adjust("catalog", "v1-0", Adjustment::Drain(None))
         .await;
-    // Wait for the calls that were sent before the change.
+    // Let requests sent before the drain complete.
     traffic.wait_for_progress(10).await;
     let before = instances[0].1.requests();
 
@@ -260,7 +256,7 @@ async fn drained_instance_gets_no_calls_after_an_election() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn call_in_flight_refuses_teardown_while_its_caller_moves_to_another_replica() {
+async fn in_flight_request_blocks_teardown_across_replica_failover() {
     let mut cluster = Cluster::start(3).await;
     let _instances = instances(&cluster, &[("v1", 1), ("v2", 1)]).await;
     let client = Client::new(&cluster.endpoints()).expect("valid");
@@ -286,7 +282,7 @@ async fn call_in_flight_refuses_teardown_while_its_caller_moves_to_another_repli
     loop {
         let request = operator.teardown(&teardown, &options).await;
         let rejected = request.expect_err("a call is in flight").to_string();
-        if rejected.contains("1 call in flight from 1 caller") {
+        if rejected.contains("1 request in flight from 1 caller") {
             break;
         }
     }

@@ -1,4 +1,4 @@
-//! The requests of clients delay neither Raft messages nor other requests.
+//! Busy or stalled clients must not delay Raft messages or other requests.
 
 use std::sync::{Arc, Barrier};
 use std::thread;
@@ -12,10 +12,10 @@ use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::harness::Harness;
 
-/// Longer than a busy machine delays a thread, and short enough to wait for it twice.
+/// Long enough to tolerate scheduling delays on a busy machine, but short enough to wait out twice.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Without heartbeats, another leader is elected within twice the election timeout.
+/// More than twice the election timeout, so blocked heartbeats would trigger an election.
 const BUSY_FOR: Duration = Duration::from_secs(8);
 
 async fn leader_and_term(cluster: &Cluster) -> (u64, u64) {
@@ -26,7 +26,7 @@ async fn leader_and_term(cluster: &Cluster) -> (u64, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leader_stays_while_the_requests_of_clients_take_all_threads() {
+async fn saturated_request_threads_do_not_trigger_an_election() {
     let harness = Harness::replicas(3).election_timeout(ELECTION_TIMEOUT);
     let cluster = harness.tls().start().await;
     let before = leader_and_term(&cluster).await;
@@ -48,8 +48,8 @@ async fn leader_stays_while_the_requests_of_clients_take_all_threads() {
     assert_eq!(leader_and_term(&cluster).await, before);
 }
 
-/// A collection of acks has permits, a lock and requests to other replicas. It must end although
-/// its client reads nothing.
+/// Collecting acks holds permits and a lock while querying other replicas. These must be released
+/// even if the client never reads the response.
 #[tokio::test(flavor = "multi_thread")]
 async fn acks_stream_that_is_not_read_does_not_block_other_streams() {
     let cluster = Cluster::start_secure(3).await;
@@ -65,6 +65,6 @@ async fn acks_stream_that_is_not_read_does_not_block_other_streams() {
         let response = timeout(WAIT_TIMEOUT, acks.message())
             .await
             .expect("in time");
-        assert!(!response.expect("no error").expect("an answer").complete);
+        assert!(!response.expect("no error").expect("a response").complete);
     }
 }

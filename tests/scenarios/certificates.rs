@@ -1,5 +1,4 @@
-//! Certificates that expire. Clients and replicas switch to new ones without an interruption. The
-//! registry names clients that have no new certificate.
+//! Certificate expiration: renewal without downtime, and alarms for clients that haven't renewed.
 
 use std::fs;
 use std::time::{Duration, SystemTime};
@@ -22,8 +21,7 @@ use trimtab_tests::watch_stream::Watch;
 use trimtab_tls::credentials::{CA_FILE, CERTIFICATE_FILE, GRACE_MAX, KEY_FILE, now};
 use trimtab_tls::issue::replace_files;
 
-/// The lifetime of the first certificates. Clients close their connections 8 to 11 seconds after
-/// the issue of these certificates.
+/// Lifetime of the initial certificates. Clients reconnect 8 to 11 seconds after they're issued.
 const LIFETIME: Duration = Duration::from_secs(20);
 const ALL_LEFT_AFTER: Duration = Duration::from_secs(13);
 
@@ -62,7 +60,7 @@ async fn ack_counts_only_for_the_identity_that_sent_it() {
                 .operator()
                 .describe("catalog")
                 .await
-                .expect("it answers")
+                .expect("a response")
         },
         |status| status.callers_confirmed == 1,
     )
@@ -75,7 +73,7 @@ async fn ack_counts_only_for_the_identity_that_sent_it() {
     let expected = ["w1 of spiffe://trimtab/service/web"];
     assert_eq!(behind.collect::<Vec<_>>(), expected);
 
-    let list = cluster.operator().clients(false).await.expect("it answers");
+    let list = cluster.operator().clients(false).await.expect("a response");
     let web = list
         .clients
         .iter()
@@ -85,7 +83,7 @@ async fn ack_counts_only_for_the_identity_that_sent_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_certificates_are_used_unnoticed_and_missing_ones_raise_alarms() {
+async fn renewal_causes_no_disruption_and_missed_renewal_raises_an_alarm() {
     let certificates = Certificates::default();
     let issued = SystemTime::now();
     for role in [&RENEWED[..], &[CART]].concat() {
@@ -171,7 +169,7 @@ async fn new_certificates_are_used_unnoticed_and_missing_ones_raise_alarms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn client_leaves_when_the_replica_no_longer_trusts_its_ca() {
+async fn client_is_disconnected_when_its_ca_is_no_longer_trusted() {
     let cluster = Cluster::start_secure(1).await;
     let (current, old) = (cluster.certificates(), Certificates::default());
     let replica = current.dir_for("replica/1");
@@ -198,7 +196,7 @@ async fn client_leaves_when_the_replica_no_longer_trusts_its_ca() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn client_of_an_expired_ca_raises_an_alarm_and_leaves_after_the_grace_period() {
+async fn expired_ca_raises_an_alarm_and_disconnects_after_the_grace_period() {
     let cluster = Cluster::start_secure(1).await;
     let certificates = cluster.certificates();
     let (replica, cart) = (
@@ -242,7 +240,7 @@ async fn client_of_an_expired_ca_raises_an_alarm_and_leaves_after_the_grace_peri
     assert!(matches!(last, Kind::GoingAway(_)), "{last:?}");
 }
 
-/// A registration of an instance of cart in group v1. The address is derived from `host`.
+/// Builds a registration for a `cart` v1 instance, with an address derived from `host`.
 fn cart_instance(id: &str, host: &str) -> RegisterRequest {
     RegisterRequest {
         service: "cart".to_owned(),
@@ -256,7 +254,7 @@ fn cart_instance(id: &str, host: &str) -> RegisterRequest {
     }
 }
 
-/// Registers an instance with the certificate of cart. Returns the reason if it is refused.
+/// Registers with `cart`'s certificate, and returns the error message if permission is denied.
 async fn rejection(cluster: &Cluster, request: RegisterRequest) -> Option<String> {
     let mut client = RegistrationClient::new(cluster.channel_as(1, CART));
     let rejected = client.register(request).await.err()?;
@@ -271,7 +269,7 @@ async fn expired_certificate_keeps_registrations_and_allows_no_new_ones() {
     let hour = Duration::from_secs(3_600);
     let expired = SystemTime::now() - 3 * hour / 2;
     certificates.issue(CART, expired, hour, &certificates.dir_for(CART));
-    // A new registry accepts the expired certificate, because the registry may have lost its data.
+    // A brand-new registry accepts the expired certificate, in case it's recovering from data loss.
     let mut client = RegistrationClient::new(cluster.channel_as(1, CART));
     let registered = client.register(cart_instance("a", "a")).await;
     let lease = registered.expect("registered").into_inner().lease;
@@ -282,7 +280,7 @@ async fn expired_certificate_keeps_registrations_and_allows_no_new_ones() {
     let reason = rejection(&cluster, cart_instance("a", "a")).await;
     assert!(
         reason.is_some(),
-        "an instance with a lease in use must be refused"
+        "an instance with a lease in use must be rejected"
     );
     let keepalive = KeepaliveRequest {
         leases: vec![LeaseRef {
@@ -294,7 +292,7 @@ async fn expired_certificate_keeps_registrations_and_allows_no_new_ones() {
     };
     let mut client = RegistrationClient::new(cluster.channel_as(1, CART));
     let renewed = client.keepalive(tokio_stream::iter([keepalive])).await;
-    // The stream ends immediately, as after the death of the process.
+    // Close the stream immediately to simulate a crash.
     drop(renewed.expect("a stream"));
     let operator = cluster.operator();
     eventually(
@@ -356,7 +354,7 @@ async fn expired_certificate_keeps_registrations_and_allows_no_new_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn instance_with_expired_certificate_returns_after_its_lease_ended() {
+async fn instance_with_expired_certificate_can_reregister_after_losing_its_lease() {
     let mut cluster = Cluster::start_secure(1).await;
     cluster.stop(1).await;
     cluster.restart(1).await;
@@ -383,12 +381,12 @@ async fn instance_with_expired_certificate_returns_after_its_lease_ended() {
     let reason = rejection(&cluster, cart_instance("a", "b")).await;
     assert!(
         reason.is_some(),
-        "an instance with another address must be refused"
+        "an instance with another address must be rejected"
     );
     let mut larger = paused.clone();
     larger.instance.as_mut().expect("an instance").capacity = 10_000;
     let reason = rejection(&cluster, larger).await;
-    assert!(reason.is_some(), "another capacity must be refused");
+    assert!(reason.is_some(), "another capacity must be rejected");
     assert_eq!(rejection(&cluster, paused).await, None);
 }
 
@@ -418,7 +416,7 @@ async fn instance_with_expired_certificate_and_a_host_name_can_deregister() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn alarm_names_client_that_is_refused_after_the_grace_period() {
+async fn alarm_identifies_client_rejected_after_the_grace_period() {
     let cluster = Cluster::start_secure(1).await;
     let certificates = cluster.certificates();
     let hour = Duration::from_secs(3_600);
@@ -431,12 +429,12 @@ async fn alarm_names_client_that_is_refused_after_the_grace_period() {
     let [alarm] = &status.alarms[..] else {
         panic!("{:?}", status.alarms);
     };
-    let expected = "spiffe://trimtab/service/cart is refused: its certificate ended";
+    let expected = "spiffe://trimtab/service/cart is being rejected: its certificate expired";
     assert!(alarm.message.starts_with(expected), "{alarm}");
 }
 
 #[test]
-fn grace_period_is_as_long_as_the_certificate_was_issued_for() {
+fn grace_period_equals_certificate_lifetime() {
     let certificates = Certificates::default();
     let directory = certificates.dir_for("reader");
     for seconds in [2, 60, 300, 301, 3_600] {

@@ -1,5 +1,4 @@
-//! A tester, or a sticky user, meets the new releases of all services of a chain:
-//! gateway, cart, prices.
+//! Testers and sticky users stay on the new releases along a call chain: gateway, cart, prices.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +16,7 @@ use trimtab_tests::server::Server;
 
 use crate::rules::{as_tester, send, tester_to};
 
-/// An instance that calls the next service. It responds with its own group and those that follow.
+/// An instance that calls the next service and prepends its own group to the response.
 struct Link {
     group: &'static str,
     next: Balancer,
@@ -64,7 +63,7 @@ async fn start_link(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn chain_stays_in_the_new_releases_whatever_their_names() {
+async fn call_chain_stays_on_new_releases_regardless_of_group_names() {
     let cluster = Cluster::start(1).await;
     let client = Client::new(&cluster.endpoints()).expect("a client");
     let balancer =

@@ -1,5 +1,4 @@
-//! The registry computes the shares of groups for xDS and DNS. They must be the same as the shares
-//! in the client crate.
+//! The traffic shares that the registry computes for xDS and DNS must match the client crate's.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,14 +28,15 @@ use trimtab_tests::simulated_caller::{Attempts, Caller, ConnectionState, Outcome
 
 const SERVICE: &str = "catalog";
 const TERM: u64 = 1;
-/// The number of calls that measure the shares of the client crate.
+/// Number of requests used to measure the client crate's shares.
 const REQUESTS: u32 = 500;
-/// The maximum difference between two shares of a group: 6 calls.
+/// Allowed difference in a group's share, equivalent to 6 requests.
 const TOLERANCE: f64 = 6.0 / REQUESTS as f64;
-/// The minimum number of SUSPECT instances that count as alive. The registry has the same constant.
+/// How many instances must be suspect before the registry presumes they're alive. Mirrors the
+/// registry's constant.
 const ALIVE_MIN: usize = 3;
 
-/// A group of a generated service.
+/// A randomly generated group.
 #[derive(Debug, Clone)]
 struct Release {
     /// The weight, relative to the other groups.
@@ -153,8 +153,7 @@ fn change() -> Change {
     }
 }
 
-/// The view of a service with these groups. If no group has weight, the first group gets all
-/// weight.
+/// Builds a view with the given groups. If none has weight, the first gets 100%.
 fn view(releases: &[Release], fallback: FallbackPolicy) -> ServiceView {
     let mut world = World::default();
     let name = |at: usize| GroupName::parse(&format!("v{at}")).expect("a name");
@@ -216,7 +215,7 @@ fn view(releases: &[Release], fallback: FallbackPolicy) -> ServiceView {
     world.0.view(&service()).expect("the service has a route")
 }
 
-/// The share of each group that gets calls.
+/// Each group's fraction of traffic, omitting groups that receive none.
 type Shares = BTreeMap<String, f64>;
 
 fn shares_by_registry(view: &ServiceView) -> Shares {
@@ -232,8 +231,7 @@ fn shares_by_registry(view: &ServiceView) -> Shares {
         .collect()
 }
 
-/// Measures the shares with calls. `suspect_connected`: whether the connections to SUSPECT
-/// instances work.
+/// Measures shares by simulating requests. Suspect instances are reachable if `suspect_connected`.
 fn shares_by_client(view: &ServiceView, suspect_connected: bool) -> Shares {
     let mut rng = SmallRng::seed_from_u64(1);
     let now = Duration::ZERO;
@@ -270,7 +268,7 @@ fn shares_by_client(view: &ServiceView, suspect_connected: bool) -> Shares {
         .collect()
 }
 
-/// The number of instances in these groups that have the status, and the sum of their capacities.
+/// Returns the count and total capacity of instances with `status` in the groups in `shares`.
 fn count(view: &ServiceView, shares: &Shares, status: Status) -> (usize, u32) {
     let found = (view.instances.iter()).filter(|instance| {
         shares.contains_key(instance.group().as_str()) && instance.status() == status
@@ -286,9 +284,9 @@ fn are_equal(one: &Shares, other: &Shares) -> bool {
 }
 
 proptest! {
-    /// The client crate knows whether SUSPECT instances can be reached. The registry does not know
-    /// this. It treats SUSPECT instances as dead, with two exceptions: at least three instances
-    /// with more than half of the capacity are SUSPECT, or no other instance is available.
+    /// Unlike the client crate, the registry can't tell whether suspect instances are reachable. It
+    /// assumes they're dead unless nothing else is available, or there are at least three and they
+    /// hold more than half of the capacity.
     #[test]
     fn registry_and_client_crate_give_each_group_the_same_share(
         releases in vec(release(), 1..5),

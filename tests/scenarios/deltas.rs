@@ -1,4 +1,4 @@
-//! The deltas that the registry creates must result in the same view as full updates.
+//! Applying the registry's deltas must produce the same view as a full update.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use trimtab_server::auth::client_connection::ClientConnection;
 use trimtab_server::callers::views::encode::encode_view;
 use trimtab_server::callers::views::store::Views;
 
-/// A change of the service, or a read by the caller.
+/// A change to the service, or a read by the caller.
 #[derive(Clone, Debug)]
 enum Step {
     Register {
@@ -89,7 +89,7 @@ struct Fixture {
     watching: WatchStream,
     held: Option<ReceivedView>,
     deltas: usize,
-    /// All responses so far, for a caller that applies them late.
+    /// Every response so far, used to simulate a slow caller that merges queued deltas.
     backlog: Vec<WatchResponse>,
 }
 
@@ -218,7 +218,7 @@ impl Fixture {
         }
     }
 
-    /// Reads all updates. Then the caller must have the same view as after a full update.
+    /// Applies pending updates and asserts that the result matches a full view.
     fn read_updates(&mut self) {
         let context = Context::from_waker(Waker::noop());
         while let Poll::Ready(news) = self.watching.poll_update(&context) {
@@ -255,7 +255,7 @@ proptest! {
 }
 
 #[test]
-fn deltas_of_weights_and_status_have_tens_of_bytes() {
+fn weight_and_status_deltas_are_small() {
     let mut fixture = Fixture::new();
     for id in 0..30 {
         fixture.apply_step(Step::Register {

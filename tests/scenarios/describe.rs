@@ -1,4 +1,4 @@
-//! The description of a service while its rollout moves.
+//! `Describe` returns a consistent snapshot while a rollout is changing.
 
 use futures_util::future::join_all;
 use trimtab_admin::change::ChangeOptions;
@@ -8,7 +8,7 @@ use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::WAIT_TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn route_and_rollout_are_those_of_one_revision() {
+async fn route_and_rollout_come_from_the_same_revision() {
     let cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;

@@ -1,4 +1,4 @@
-//! The leader ends drains when their time is over.
+//! Expiration of time-limited drains.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn drain_that_is_renewed_while_others_expire_stays() {
+async fn renewed_drain_survives_concurrent_expiry() {
     let cluster = Cluster::start(1).await;
     let client = Client::new(&cluster.endpoints()).expect("valid");
     let ids: Vec<String> = (100..200).map(|number| format!("i{number}")).collect();
@@ -37,8 +37,8 @@ async fn drain_that_is_renewed_while_others_expire_stays() {
     let revisions = join_all(ids.iter().map(|id| drain(id, second))).await;
     let last = revisions.into_iter().max().expect("some");
 
-    // The leader ends the drains in the order of the ids, within milliseconds. So this loop does
-    // not sleep.
+    // Poll without sleeping, because the leader expires all the drains within milliseconds, in ID
+    // order.
     let first_end = async {
         loop {
             let view = operator.resolve("catalog", false).await.expect("resolved");

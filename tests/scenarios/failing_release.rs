@@ -1,5 +1,4 @@
-//! A release that fails more calls than the others. `status` names it, and a shift that gives it
-//! more calls needs `force`.
+//! A release with an elevated error rate raises an alarm, and can't gain traffic without `force`.
 
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
@@ -12,7 +11,7 @@ use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::watch_stream::Watch;
 
-/// A report of 600 calls to each group, with the number of failed calls.
+/// Builds a load report with 600 requests and the given error count for each group.
 fn report(service: &str, failed: [(&str, u64); 2]) -> RequestKind {
     let loads = failed.into_iter().map(|(group, errors)| GroupLoad {
         service: service.to_owned(),
@@ -27,7 +26,8 @@ fn report(service: &str, failed: [(&str, u64); 2]) -> RequestKind {
     })
 }
 
-/// The release fails so many calls that the service has a critical alarm too, which comes first.
+/// Asserts the start of the release alarm's message. These error rates also raise a critical
+/// service-wide alarm, which is listed first.
 fn assert_release_alarm(status: &DescribeResponse, beginning: &str) {
     let kinds = Vec::from_iter(status.alarms.iter().map(|alarm| alarm.kind()));
     assert_eq!(
@@ -42,18 +42,18 @@ fn even_split() -> ShiftTarget {
     ShiftTarget::Weights([("v1".to_owned(), 5_000), ("v2".to_owned(), 5_000)].into())
 }
 
-/// Registers two releases of `catalog`. Each gets half of the calls.
+/// Registers two releases of `catalog` and splits traffic evenly between them.
 async fn register_releases(cluster: &Cluster, operator: &AdminClient) {
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
     let shift = [ServiceShift::new("catalog", even_split())];
     let shifted = operator.shift(&shift, &ChangeOptions::default()).await;
-    shifted.expect("the shift to half of the calls succeeds");
+    shifted.expect("the 50/50 shift succeeds");
 }
 
-/// The caller reports to one replica. The operator sends requests to another one.
+/// The caller and the operator use different replicas, so reports must be aggregated across them.
 #[tokio::test(flavor = "multi_thread")]
-async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
+async fn switch_to_release_with_higher_error_rate_requires_force() {
     let cluster = Cluster::start(3).await;
     let operator = cluster.operator_for(1);
     let mut watch = Watch::open(&cluster, 2, "web").await;
@@ -67,15 +67,15 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
         cluster.register(1, service, "v2", "b").await;
         let shift = [ServiceShift::new(service, even_split())];
         let shifted = operator.shift(&shift, &ChangeOptions::default()).await;
-        shifted.expect("the shift to half of the calls succeeds");
+        shifted.expect("the 50/50 shift succeeds");
         watch.follow(service, 2).await;
     }
-    // A report counts for 10 seconds, so no setup may come after the first one.
+    // Reports only count for 10 seconds, so finish all setup before sending any.
     for (service, failed) in services {
         watch.send(report(service, failed)).await;
     }
     let status = eventually(
-        "the reported calls",
+        "the load report",
         async || operator.describe("repair").await.expect("described"),
         |status| {
             status
@@ -84,7 +84,7 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
         },
     )
     .await;
-    let alarm = "v1 fails 30.0% of its 600 calls, v2 0.0%";
+    let alarm = "v1 has an error rate of 30.0% across 600 requests, compared with 0.0% for v2";
     assert_release_alarm(&status, alarm);
 
     let switch = async |service: &str, options: ChangeOptions| {
@@ -97,10 +97,11 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
             dry_run,
             ..ChangeOptions::default()
         };
-        let rejected = switch("worse", options).await.expect_err("it fails more");
+        let rejected = switch("worse", options).await.expect_err("v2 is failing");
         let message = rejected.to_string();
         assert!(matches!(rejected, Error::Rejected(_)), "{message}");
-        let numbers = "in service worse, v2 fails 30.0% of its 600 calls, v1 0.0%";
+        let numbers = "service worse: v2 has an error rate of 30.0% across 600 requests, compared with \
+             0.0% for v1";
         assert!(message.contains(numbers), "{message}");
     }
     for service in ["alike", "repair"] {
@@ -114,14 +115,14 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
     let forced = switch("worse", force).await.expect("forced");
     assert_eq!(forced.changes[0].after().weight("v2"), 10_000);
     assert!(
-        forced.warnings[0].contains("fails 30.0%"),
+        forced.warnings[0].contains("an error rate of 30.0%"),
         "{:?}",
         forced.warnings
     );
 }
 
-/// Reports 600 calls to each release after `change`. Then tries a switch to v2, and returns the
-/// warnings.
+/// Sends a report of 600 requests per release, as modified by `change`, then tries to switch to v2.
+/// Returns the switch's warnings.
 async fn switch_after(change: impl Fn(&mut LoadReports)) -> Result<Vec<String>, Error> {
     let cluster = Cluster::start(1).await;
     let operator = cluster.operator();
@@ -135,7 +136,7 @@ async fn switch_after(change: impl Fn(&mut LoadReports)) -> Result<Vec<String>, 
     change(&mut reports);
     watch.send(RequestKind::LoadReports(reports)).await;
     eventually(
-        "the reported calls",
+        "the load report",
         async || operator.describe("catalog").await.expect("described"),
         |status| {
             status
@@ -151,20 +152,20 @@ async fn switch_after(change: impl Fn(&mut LoadReports)) -> Result<Vec<String>, 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn client_errors_and_unreachable_calls_refuse_a_switch() {
+async fn client_errors_and_unreachable_requests_block_a_switch() {
     let rejected = switch_after(|reports| reports.loads[1].client_errors = 600).await;
     let message = rejected.expect_err("client errors").to_string();
-    assert!(message.contains("has no success in 100.0%"), "{message}");
+    assert!(message.contains("a non-success rate of 100.0%"), "{message}");
     let rejected = switch_after(|reports| reports.loads[1].unreachable = 200).await;
     let message = rejected.expect_err("unreachable calls").to_string();
     assert!(
-        message.contains("fails 25.0% of its 800 calls"),
+        message.contains("an error rate of 25.0% across 800 requests"),
         "{message}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn faulty_instance_does_not_refuse_a_switch_and_is_named() {
+async fn faulty_instance_causes_a_warning_without_blocking_a_switch() {
     let switched = switch_after(|reports| {
         reports.loads[1].errors = 300;
         let instances = [("b", 0), ("c", 300)].map(|(id, errors)| InstanceErrors {
@@ -183,10 +184,10 @@ async fn faulty_instance_does_not_refuse_a_switch_and_is_named() {
     );
 }
 
-/// The failures are enough to show that v2 is worse than v1, but they are too few to show that
-/// the instance is worse than any single other one.
+/// There are enough errors to show that v2 is worse than v1, but too few to show that the failing
+/// instance is worse than any one of its peers.
 #[tokio::test(flavor = "multi_thread")]
-async fn first_failures_of_one_of_many_instances_do_not_accuse_the_release() {
+async fn early_errors_from_one_instance_are_not_blamed_on_the_release() {
     let cluster = Cluster::start(1).await;
     let operator = cluster.operator();
     register_releases(&cluster, &operator).await;
@@ -207,7 +208,7 @@ async fn first_failures_of_one_of_many_instances_do_not_accuse_the_release() {
     });
     watch.send(RequestKind::LoadReports(reports)).await;
     let status = eventually(
-        "the reported calls",
+        "the load report",
         async || operator.describe("catalog").await.expect("described"),
         |status| {
             status
@@ -227,7 +228,7 @@ async fn first_failures_of_one_of_many_instances_do_not_accuse_the_release() {
 
 /// Callers may have ejected the other instance during an outage, so it is not known to be healthy.
 #[tokio::test(flavor = "multi_thread")]
-async fn instance_is_no_outlier_if_the_only_other_one_may_have_had_no_calls() {
+async fn instance_is_not_an_outlier_if_its_only_peer_may_be_idle() {
     let rejected = switch_after(|reports| {
         reports.loads[1].errors = 300;
         reports.instance_errors.push(InstanceErrors {
@@ -239,13 +240,13 @@ async fn instance_is_no_outlier_if_the_only_other_one_may_have_had_no_calls() {
     });
     let message = rejected.await.expect_err("the release fails").to_string();
     assert!(
-        message.contains("fails 50.0% of its 600 calls"),
+        message.contains("an error rate of 50.0% across 600 requests"),
         "{message}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn identity_that_reports_most_failed_calls_is_named() {
+async fn alarm_identifies_the_caller_reporting_the_most_errors() {
     let cluster = Cluster::start_secure(1).await;
     let operator = cluster.operator();
     register_releases(&cluster, &operator).await;
@@ -260,7 +261,7 @@ async fn identity_that_reports_most_failed_calls_is_named() {
         callers.push(watch);
     }
     let status = eventually(
-        "the reported calls",
+        "the load report",
         async || operator.describe("catalog").await.expect("described"),
         |status| {
             status
@@ -269,7 +270,7 @@ async fn identity_that_reports_most_failed_calls_is_named() {
         },
     )
     .await;
-    let reporter = "spiffe://trimtab/reader reported 600 of the 620 failed calls";
+    let reporter = "spiffe://trimtab/reader reported 600 of the 620 failed requests";
     assert!(
         status.alarms[0].details[0] == reporter,
         "{:?}",
@@ -278,13 +279,13 @@ async fn identity_that_reports_most_failed_calls_is_named() {
     let target = ShiftTarget::SwitchTo("v2".to_owned());
     let shift = [ServiceShift::new("catalog", target)];
     let rejected = operator.shift(&shift, &ChangeOptions::default()).await;
-    let message = rejected.expect_err("it fails more").to_string();
+    let message = rejected.expect_err("v2 is failing").to_string();
     assert!(message.contains(reporter), "{message}");
 }
 
-/// The false reports say that both releases answer a million calls.
+/// One caller tries to dilute the error rate by reporting a million successes for each release.
 #[tokio::test(flavor = "multi_thread")]
-async fn false_reports_of_one_caller_hide_no_failures_of_another() {
+async fn forged_reports_cannot_mask_errors_from_another_caller() {
     let cluster = Cluster::start_secure(3).await;
     let operator = cluster.operator();
     register_releases(&cluster, &operator).await;
@@ -305,7 +306,7 @@ async fn false_reports_of_one_caller_hide_no_failures_of_another() {
         callers.push(watch);
     }
     let status = eventually(
-        "the reported calls",
+        "the load report",
         async || operator.describe("catalog").await.expect("described"),
         |status| {
             status
@@ -314,14 +315,14 @@ async fn false_reports_of_one_caller_hide_no_failures_of_another() {
         },
     )
     .await;
-    let alarm = "v2 fails 30.0% of its 600 calls, v1 0.0%";
+    let alarm = "v2 has an error rate of 30.0% across 600 requests, compared with 0.0% for v1";
     assert_release_alarm(&status, alarm);
     let shift = [ServiceShift::new(
         "catalog",
         ShiftTarget::SwitchTo("v2".to_owned()),
     )];
     let rejected = operator.shift(&shift, &ChangeOptions::default()).await;
-    let message = rejected.expect_err("it fails more").to_string();
+    let message = rejected.expect_err("v2 is failing").to_string();
     assert!(
         message.contains("spiffe://trimtab/service/web reported 180"),
         "{message}"
@@ -329,7 +330,7 @@ async fn false_reports_of_one_caller_hide_no_failures_of_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_that_find_no_instance_count_as_failed() {
+async fn requests_that_find_no_instance_count_as_errors() {
     let cluster = Cluster::start(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
     let mut watch = Watch::open(&cluster, 1, "web").await;
@@ -339,23 +340,23 @@ async fn calls_that_find_no_instance_count_as_failed() {
         .await;
     let operator = cluster.operator();
     let status = eventually(
-        "the reported calls",
+        "the load report",
         async || operator.describe("catalog").await.expect("described"),
         |status| status.no_instance_requests == 600,
     )
     .await;
-    let alarm = "all 1200 calls to catalog fail; 600 found no instance that callers reach";
+    let alarm = "all 1200 requests to catalog failed; 600 found no reachable instance";
     assert_eq!(alarms::text(&status.alarms), alarm);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn instance_id_that_several_processes_use_has_an_alarm() {
+async fn duplicate_instance_id_raises_an_alarm() {
     let cluster = Cluster::start(1).await;
     for _ in 0..4 {
         cluster.register(1, "catalog", "v1", "a").await;
     }
     let status = cluster.operator().describe("catalog").await;
     let alarms = status.expect("described").alarms;
-    let alarm = "instance id a was registered 3 times within a minute: several processes use it";
+    let alarm = "instance ID a was registered 3 times in the last minute";
     assert!(alarms[0].message.starts_with(alarm), "{alarms:?}");
 }

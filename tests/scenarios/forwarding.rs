@@ -15,7 +15,7 @@ use trimtab_tests::eventually::eventually;
 use trimtab_tests::harness::Harness;
 use trimtab_tests::harness::config_at;
 
-/// The view that replica `id` returns for a linearizable read.
+/// Performs a linearizable read of a service's view on replica `id`.
 async fn resolve(cluster: &Cluster, id: u64, service: &str) -> View {
     let request = ResolveRequest {
         service: service.to_owned(),
@@ -37,14 +37,14 @@ fn ids(view: &View) -> Vec<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_replica_takes_writes_and_every_replica_has_them() {
+async fn writes_to_any_replica_are_visible_on_all() {
     let cluster = Cluster::start(3).await;
     for id in cluster.running() {
         let response = cluster
             .register(id, "catalog", "v1", &format!("i{id}"))
             .await;
         assert!(response.lease > 0);
-        // The replica that received the write returns it immediately.
+        // The replica that accepted the write must reflect it even in a non-linearizable read.
         let own = ResolveRequest {
             service: "catalog".to_owned(),
             ..ResolveRequest::default()
@@ -65,7 +65,7 @@ async fn every_replica_takes_writes_and_every_replica_has_them() {
     assert!(views.iter().all(|view| *view == views[0]));
 }
 
-/// A follower forwards concurrent requests together.
+/// Followers forward concurrent requests in batches, which must not mix up their results.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_requests_succeed_and_fail_independently() {
     let cluster = Cluster::start(3).await;
@@ -104,7 +104,7 @@ async fn concurrent_requests_succeed_and_fail_independently() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_go_on_after_the_leader_is_gone_and_it_catches_up_later() {
+async fn writes_continue_after_leader_loss_and_the_old_leader_catches_up() {
     let mut cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "before").await;
     let leader = cluster.leader().await;
@@ -152,7 +152,7 @@ async fn all_replicas_restart_from_their_disks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_was_away_for_long_catches_up_from_a_snapshot() {
+async fn lagging_replica_catches_up_from_a_snapshot() {
     let mut cluster = Harness::replicas(3)
         .flags(&["--snapshot-count=20"])
         .start()
@@ -173,7 +173,7 @@ async fn a_replica_that_was_away_for_long_catches_up_from_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_writes_are_refused_and_reads_go_on() {
+async fn quorum_loss_rejects_writes_but_serves_reads() {
     let mut cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "i1").await;
     let last = 3;
@@ -210,7 +210,7 @@ async fn without_a_quorum_writes_are_refused_and_reads_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_may_move_to_another_address_and_its_log_says_who_its_members_are() {
+async fn config_can_change_addresses_but_not_membership() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let start = async |members: &[u64]| {
         let listener = TcpListener::bind(unused_address())
@@ -233,8 +233,7 @@ async fn a_replica_may_move_to_another_address_and_its_log_says_who_its_members_
     moved.ready().await.expect("serves");
     moved.shutdown().await;
 
-    // After the cluster was created, the settings only define the addresses of members. The log
-    // defines the members.
+    // Once a cluster exists, membership comes from the log. The config only supplies addresses.
     let alone = start(&[2, 3]).await.expect("starts");
     alone.ready().await.expect("the replica is the only member");
     alone.shutdown().await;

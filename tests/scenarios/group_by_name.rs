@@ -1,5 +1,4 @@
-//! The client crate, xDS clients and lookups can use a group by name, as `GROUP.SERVICE`. The
-//! weight of the group does not matter.
+//! Addressing a group directly as `GROUP.SERVICE`, regardless of its weight.
 
 use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::v1::{DeregisterRequest, LeaseRef};
@@ -7,7 +6,7 @@ use trimtab_tests::cluster::Cluster;
 use trimtab_tests::watch_stream::Watch;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dark_group_called_by_name_has_all_weight_and_its_instances_are_followed() {
+async fn dark_group_can_be_watched_by_name() {
     let cluster = Cluster::start(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
     // The caller subscribes before the group exists.

@@ -1,4 +1,4 @@
-//! The registry takes the identity of a client from its certificate, not from its requests.
+//! A client's identity comes from its certificate, never from its requests.
 
 use std::net::SocketAddr;
 
@@ -26,7 +26,7 @@ use trimtab_tls::connect::connect;
 const ANN: &str = "spiffe://trimtab/operator/ann";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn history_has_the_proven_identity_beside_another_actor() {
+async fn history_records_the_authenticated_identity_alongside_the_actor() {
     let cluster = Cluster::start_secure(3).await;
     let leader = cluster.leader().await;
     let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
@@ -43,13 +43,13 @@ async fn history_has_the_proven_identity_beside_another_actor() {
     let change = &changed.changes[0];
     assert_eq!((&*change.actor, &*change.identity), ("bob", ANN));
 
-    // A follower sends the identity of the client to the leader.
+    // Followers pass the client's identity along when they forward a request.
     let forwarded = operator.clone().with_author("bob", "");
     forwarded
         .remove_replica(followers[1], false)
         .await
         .expect("removed");
-    // The leader ignores this identity if the sender is a client.
+    // The leader ignores the forwarding header if an ordinary client sets it.
     let mut forged = Request::new(RemoveReplicaRequest {
         id: followers[0],
         actor: "bob".to_owned(),
@@ -69,8 +69,7 @@ async fn history_has_the_proven_identity_beside_another_actor() {
 
 const CART: &str = "spiffe://trimtab/service/cart";
 
-/// Connects to an address with the certificate of `service/cart`. Returns the reason if the
-/// connection is refused.
+/// Connects as `service/cart`, and returns the error if the TLS handshake fails.
 async fn rejection(cluster: &Cluster, address: SocketAddr) -> Option<String> {
     let credentials = cluster.certificates().credentials("service/cart");
     let stream = TcpStream::connect(address).await.expect("it listens");
@@ -150,7 +149,7 @@ async fn revoked_client_loses_its_streams_on_all_replicas_and_cannot_return() {
     let left = operator
         .describe("cart")
         .await
-        .expect("it answers")
+        .expect("a response")
         .instances;
     assert_eq!(left.len(), 1, "{left:?}");
     for (watch, keepalives) in streams {
@@ -178,10 +177,10 @@ async fn operator_cannot_revoke_itself_or_a_member() {
     let operator = cluster.operator();
     for (identity, reason) in [
         (ANN, "your own identity"),
-        ("spiffe://trimtab/replica/1", "which is a member"),
+        ("spiffe://trimtab/replica/1", "which is still a member"),
         ("cart", "must be an identity"),
-        ("spiffe://corp/service/cart", "no replica accepts"),
-        ("dns:cart.corp", "no replica accepts"),
+        ("spiffe://corp/service/cart", "has no role"),
+        ("dns:cart.corp", "has no role"),
     ] {
         let rejected = operator.revoke(identity, false).await.expect_err(identity);
         assert!(rejected.to_string().contains(reason), "{rejected}");
@@ -192,12 +191,11 @@ async fn operator_cannot_revoke_itself_or_a_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn instance_of_another_cluster_is_named_only_while_the_registry_may_be_a_mistake() {
+async fn foreign_instance_only_raises_an_alarm_while_the_registry_is_unused() {
     let mut cluster = Cluster::start_secure(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
-    // In the first seconds of a registry, all instances may still use the cluster id of an earlier
-    // registry.
+    // Restart to skip the warmup period, when instances may still use a previous cluster's ID.
     cluster.stop(1).await;
     cluster.restart(1).await;
     cluster.wait_until_all_ready().await;
@@ -216,7 +214,7 @@ async fn instance_of_another_cluster_is_named_only_while_the_registry_may_be_a_m
             .alarms
     };
     let reported = trimtab_tests::alarms::text(&alarms().await);
-    let client = "replica 1: spiffe://trimtab/service/cart at 127.";
+    let client = "(0000000000000bad): spiffe://trimtab/service/cart at 127.";
     assert!(reported.contains(client), "{reported}");
 
     let switch = ServiceShift::new("catalog", ShiftTarget::SwitchTo("v2".to_owned()));

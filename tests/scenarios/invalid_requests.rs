@@ -1,4 +1,4 @@
-//! A request with an invalid field is refused, and changes nothing. The error names the field.
+//! Invalid requests are rejected without side effects, and the error identifies the field.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +15,9 @@ async fn weights(cluster: &Cluster, service: &str) -> BTreeMap<String, u32> {
     route.route().weights_by_group()
 }
 
-/// The tests of the registry check the rules for these options. This test checks that gRPC requests
-/// transmit them.
+/// Only checks that the options are passed through gRPC. The registry crate tests their semantics.
 #[tokio::test(flavor = "multi_thread")]
-async fn options_of_a_change_reach_the_registry() {
+async fn change_options_reach_the_registry() {
     let cluster = Cluster::start(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
@@ -76,7 +75,7 @@ fn instance(id: &str, group: &str) -> Instance {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_registration_is_refused_with_its_field() {
+async fn invalid_registration_error_identifies_the_field() {
     let cluster = Cluster::start(1).await;
     let good = RegisterRequest {
         service: "catalog".to_owned(),
@@ -120,7 +119,7 @@ async fn invalid_registration_is_refused_with_its_field() {
         (
             "service",
             RegisterRequest {
-                // This name means group eu of service cart.
+                // This would be ambiguous with group `eu` of service `cart`.
                 service: "eu.cart".to_owned(),
                 ..good.clone()
             },
@@ -196,7 +195,7 @@ async fn invalid_registration_is_refused_with_its_field() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_shift_is_refused_with_its_field() {
+async fn invalid_shift_error_identifies_the_field() {
     let cluster = Cluster::start(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
@@ -242,7 +241,7 @@ async fn invalid_shift_is_refused_with_its_field() {
         (Code::InvalidArgument, "weights", one(weighted(&[]))),
         (
             Code::InvalidArgument,
-            "once",
+            "duplicate groups",
             one(weighted(&[("v1", 5_000), ("v1", 5_000)])),
         ),
         (
@@ -289,7 +288,7 @@ async fn invalid_shift_is_refused_with_its_field() {
         ),
         (
             Code::InvalidArgument,
-            "once",
+            "duplicate services",
             ShiftRequest {
                 shifts: vec![good.clone(); 2],
                 options: None,

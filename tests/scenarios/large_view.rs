@@ -1,4 +1,4 @@
-//! The largest view, and the receive limit that a plain gRPC client needs for it.
+//! The maximum view size, and the receive limit that a plain gRPC client needs for it.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +14,13 @@ use trimtab_registry::name::{
 };
 use trimtab_tests::cluster::Cluster;
 
-/// The receive limit for third-party clients in bytes, from the documentation of `Discovery` in
-/// discovery_service.proto.
+/// The receive limit that `discovery_service.proto` recommends for third-party clients.
 const RECEIVE_BYTES_MAX: usize = 67_108_864;
 
 #[test]
 fn largest_view_is_below_the_documented_receive_limit() {
     let text = |bytes| "x".repeat(bytes);
-    // Short keys without values have the most additional bytes in a message.
+    // Short keys with empty values maximize the encoding overhead.
     let pairs = (0..METADATA_PAIRS_MAX).map(|number| (format!("{number:02}"), String::new()));
     let pairs_bytes = 2 * METADATA_PAIRS_MAX;
     let view = View {
@@ -37,7 +36,7 @@ fn largest_view_is_below_the_documented_receive_limit() {
         }],
         ..View::default()
     };
-    // The route and the groups need only a few kilobytes.
+    // Ignore the route and groups, which take only a few kilobytes.
     let without_metadata = view.encoded_len() - pairs_bytes;
     let largest = without_metadata * INSTANCES_MAX + SERVICE_METADATA_BYTES_MAX;
     assert!(
@@ -48,9 +47,9 @@ fn largest_view_is_below_the_documented_receive_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn view_above_4_mib_reaches_xds_client_with_the_documented_limit() {
+async fn view_above_4_mib_reaches_a_client_with_the_documented_limit() {
     let cluster = Cluster::start(1).await;
-    // Equal values would be sent only once.
+    // Use distinct values, because identical metadata is deduplicated on the wire.
     let metadata = |batch: u32, number: u32| -> BTreeMap<String, String> {
         let pairs = (0..8).map(|key| (key.to_string(), format!("{batch}{number:0499}")));
         pairs.collect()
@@ -70,7 +69,7 @@ async fn view_above_4_mib_reaches_xds_client_with_the_documented_limit() {
                 seconds: 600,
                 nanos: 0,
             }),
-            // The instances share addresses. This is allowed only for instances of one process.
+            // Instances may only share an address if they belong to the same process.
             process_id: 1,
             ..RegisterRequest::default()
         });

@@ -1,4 +1,4 @@
-//! Latencies that callers report, and the percentiles that operators read.
+//! Aggregation of reported latencies into percentiles.
 
 use std::time::Duration;
 
@@ -32,8 +32,7 @@ fn requests(count: usize, took: Duration) -> Vec<u32> {
     latencies.to_counts()
 }
 
-/// The caller of one replica is fast, and the caller of another replica is slow. Every replica
-/// returns the latencies of both callers.
+/// A fast caller and a slow caller report to different replicas, and the percentiles reflect both.
 #[tokio::test(flavor = "multi_thread")]
 async fn latencies_are_merged_over_callers_and_replicas() {
     let cluster = Cluster::start(3).await;
@@ -69,7 +68,7 @@ async fn latencies_are_merged_over_callers_and_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn more_counts_than_there_are_buckets_are_refused() {
+async fn histogram_with_too_many_buckets_is_rejected() {
     let cluster = Cluster::start(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
     let mut watch = Watch::open(&cluster, 1, "w").await;
@@ -78,11 +77,10 @@ async fn more_counts_than_there_are_buckets_are_refused() {
     watch.send(report(vec![1; BUCKETS + 1], 0)).await;
     let rejected = watch.next_result().await.expect_err("too many");
     assert_eq!(rejected.code(), Code::InvalidArgument);
-    let message = "load_reports.loads.latency_buckets must have at most 62, but is \"63 counts\"";
+    let message = "load_reports.loads.latency_buckets must have at most 62 (got \"63 counts\")";
     assert!(rejected.message().contains(message), "{rejected:?}");
 }
 
-/// The operator reads the latencies that the client crate measures.
 #[tokio::test(flavor = "multi_thread")]
 async fn client_crate_reports_latencies_and_failures() {
     const REQUESTS: u64 = 20;
@@ -116,7 +114,7 @@ async fn client_crate_reports_latencies_and_failures() {
     }
     let operator = cluster.operator();
     let status = eventually(
-        "the reported calls",
+        "the load report",
         async || operator.describe("catalog").await.expect("described"),
         |status| {
             status
@@ -127,7 +125,7 @@ async fn client_crate_reports_latencies_and_failures() {
     .await;
     let group = status.group("v1").expect("a group");
     assert_eq!(group.errors, FAILED);
-    // The width of a latency bucket is half of its lower bound.
+    // Allow for histogram resolution: a bucket's upper bound can be 1.5 times its lower bound.
     let (p50, p99) = (group.latency_p50(), group.latency_p99());
     assert!(p50 >= Some(took * 2 / 3), "{p50:?}");
     assert!(p99 >= p50, "{p99:?}");

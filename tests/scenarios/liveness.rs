@@ -1,5 +1,7 @@
-//! An instance stays registered while it sends keepalives. Without them it becomes SUSPECT, and is
-//! removed later. Responses to keepalives name the instances that must stop.
+//! Keepalives and lease expiration.
+//!
+//! An instance that stops sending keepalives becomes suspect and is eventually removed. Keepalive
+//! responses also tell instances when to shut down.
 
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ use trimtab_proto::v1::{
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::eventually;
 
-/// A keepalive stream. The test sends its messages.
+/// A manually driven keepalive stream.
 struct KeepaliveStream {
     requests: mpsc::Sender<KeepaliveRequest>,
     responses: Streaming<KeepaliveResponse>,
@@ -120,8 +122,8 @@ async fn broken_keepalive_stream_marks_suspect_unless_another_replica_gets_keepa
         let mut new = KeepaliveStream::open(&cluster, to).await;
         new.renew(std::slice::from_ref(&moved)).await;
         drop(old);
-        // Both instances used the stream that broke. When one is SUSPECT, the leader has checked
-        // the other one too. The leases last 10 minutes, so they do not expire.
+        // Both leases were on the broken stream, so by the time one is suspect the leader has
+        // evaluated the other too. Their 10-minute TTL rules out expiration.
         let status = until(&cluster, "dead", Some(InstanceStatus::Suspect)).await;
         assert_eq!(status_of(&status, "moved"), Some(InstanceStatus::Ready));
         assert_eq!(
@@ -129,22 +131,22 @@ async fn broken_keepalive_stream_marks_suspect_unless_another_replica_gets_keepa
             Some((1, 1))
         );
 
-        // A SUSPECT instance becomes READY when it sends a keepalive.
+        // A keepalive makes a suspect instance ready again.
         let mut back = KeepaliveStream::open(&cluster, to).await;
         back.renew(std::slice::from_ref(&dead)).await;
         until(&cluster, "dead", Some(InstanceStatus::Ready)).await;
     }
 }
 
-/// An agent that sends keepalives for thousands of instances may send one message for each.
+/// An agent that manages thousands of instances might not batch their keepalives.
 #[tokio::test(flavor = "multi_thread")]
-async fn thousands_of_keepalives_sent_one_by_one_through_follower_are_answered_in_order() {
+async fn follower_handles_unbatched_keepalives_quickly_and_in_order() {
     const KEEPALIVES: u64 = 5_000;
     let cluster = Cluster::start(3).await;
     let lease = register(&cluster, "a").await;
     let leader = cluster.leader().await;
     let follower = cluster.running().into_iter().find(|id| *id != leader);
-    // Every fifth keepalive has a lease that does not exist. The response must list this lease.
+    // Every fifth keepalive is for an unknown lease, which its response must report as lost.
     let unknown = |number: u64| lease_of("a", lease.lease + number);
     let requests: Vec<KeepaliveRequest> = (0..KEEPALIVES)
         .map(|number| match number % 5 {
@@ -173,13 +175,13 @@ async fn thousands_of_keepalives_sent_one_by_one_through_follower_are_answered_i
             assert_eq!(response.lost, expected, "answer {number}");
         }
     };
-    // With one message to the leader for each keepalive, this would take at least 100 s.
+    // Forwarding keepalives to the leader one at a time would take at least 100 s.
     let answered = tokio::time::timeout(Duration::from_secs(20), answered).await;
     answered.expect("all are answered soon");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn instance_without_keepalives_is_suspect_then_removed_and_told_on_return() {
+async fn unrenewed_lease_becomes_suspect_then_expires_and_is_reported_lost() {
     let cluster = Cluster::start(1).await;
     let alive = register(&cluster, "alive").await;
     let short = register_for(&cluster, "short", 3).await;
@@ -304,8 +306,7 @@ async fn stopping_replica_marks_no_instance_suspect() {
     cluster.stop(leader).await;
     assert!(stream.next().await.going_away);
     drop(stream);
-    // The stream of another instance breaks. This instance becomes SUSPECT, which shows that the
-    // leader still checks leases.
+    // Break another instance's stream to prove that the new leader is checking leases.
     let other = cluster.running()[0];
     let broken = cluster.register(other, "catalog", "v1", "broken").await;
     let mut short = KeepaliveStream::open(&cluster, other).await;
@@ -316,7 +317,7 @@ async fn stopping_replica_marks_no_instance_suspect() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keepalive_that_reaches_no_leader_gets_no_success() {
+async fn keepalive_fails_without_a_leader() {
     let mut cluster = Cluster::start(3).await;
     let lease = register(&cluster, "a").await;
     let mut stream = KeepaliveStream::open(&cluster, 3).await;
@@ -328,18 +329,17 @@ async fn keepalive_that_reaches_no_leader_gets_no_success() {
         leases: vec![lease.clone()],
         ..KeepaliveRequest::default()
     };
-    // The last replica may still be the leader, and may answer, until it notices that the quorum is
-    // lost.
+    // If the last replica is the leader, keepalives succeed until it notices the quorum loss.
     let rejected = loop {
         stream.requests.send(request.clone()).await.expect("open");
-        match stream.responses.next().await.expect("an answer") {
+        match stream.responses.next().await.expect("a response") {
             Ok(_) => {}
             Err(status) => break status,
         }
     };
     assert_eq!(rejected.code(), Code::Unavailable);
     assert!(rejected.message().contains("another"), "{rejected:?}");
-    // The instance must not be SUSPECT when the other replicas are back.
+    // The instance must be ready once quorum is restored.
     for id in 1..=2 {
         cluster.restart(id).await;
     }
@@ -350,7 +350,7 @@ async fn keepalive_that_reaches_no_leader_gets_no_success() {
     assert_eq!(status.instances.len(), 1);
 }
 
-/// Another leader, which this one does not know of, may have granted the lease.
+/// A newer leader may have granted the lease without this one's knowledge.
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_without_quorum_reports_no_lease_as_lost() {
     let mut cluster = Cluster::start(3).await;
@@ -367,6 +367,6 @@ async fn leader_without_quorum_reports_no_lease_as_lost() {
         ..KeepaliveRequest::default()
     };
     stream.requests.send(request).await.expect("open");
-    let response = stream.responses.next().await.expect("an answer");
+    let response = stream.responses.next().await.expect("a response");
     assert_eq!(response.expect_err("refused").code(), Code::Unavailable);
 }

@@ -1,16 +1,16 @@
-//! Tests of whole registries over real sockets. Each module tests one topic.
+//! Integration tests that run complete registries over real sockets, with one module per topic.
 
 #![allow(
     clippy::expect_used,
     clippy::panic,
-    reason = "a test fails by panicking, and so does what sets it up"
+    reason = "tests and their helpers report failures by panicking"
 )]
 #![cfg_attr(
     not(feature = "full"),
     allow(
         dead_code,
         unused_imports,
-        reason = "some helpers serve only the full tier"
+        reason = "some helpers are only used with the `full` feature"
     )
 )]
 

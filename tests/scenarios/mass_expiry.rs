@@ -1,5 +1,5 @@
-//! Instances of a zone without network stay registered, as SUSPECT. All replicas report the reason
-//! until the instances are back.
+//! Mass-expiry protection keeps a partitioned zone's instances registered as suspect, and every
+//! replica reports why until they recover.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use trimtab_tests::alarms;
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::eventually;
 
-/// The TTL in seconds. It is short, because the test waits until leases expire.
+/// Kept short because the test waits for leases to expire.
 const TTL_SECONDS: i64 = 3;
 
 async fn register(cluster: &Cluster, zone: &str, count: u64) -> Vec<LeaseRef> {
@@ -47,7 +47,7 @@ async fn register(cluster: &Cluster, zone: &str, count: u64) -> Vec<LeaseRef> {
     leases
 }
 
-/// Sends keepalives through one replica in the background, until this value is dropped.
+/// Sends keepalives through one replica in the background until dropped.
 struct KeepaliveTask(tokio::task::JoinHandle<()>);
 
 impl KeepaliveTask {
@@ -114,7 +114,7 @@ fn check(mass_expiries: &[MassExpiry], via: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn expiry_of_a_whole_zone_is_held_back_and_reported_by_every_replica() {
+async fn zone_wide_expiry_is_delayed_and_reported_by_every_replica() {
     let cluster = Cluster::start(3).await;
     let lost = register(&cluster, "a", 4).await;
     let others = register(&cluster, "b", 8).await;

@@ -1,5 +1,4 @@
-//! Replicas join and leave while clients use the registry. No write is lost, and no watch goes back
-//! to an older revision.
+//! Membership changes under load must not lose writes or send watchers an older revision.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,12 +25,11 @@ use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::harness::Harness;
 
-/// The time limit for one attempt, longer than an election. After it, the writer tries the next
-/// replica.
+/// How long the writer waits before trying the next replica. Long enough to cover an election.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Registers one instance after another until it is stopped. Repeats each registration at the next
-/// replica until it is acknowledged. A repeated registration has the same result as a single one.
+/// Continuously registers new instances. Registration is idempotent, so each one is retried on
+/// successive replicas until it's acknowledged.
 struct Writer {
     stop: Arc<AtomicBool>,
     count: Arc<AtomicUsize>,
@@ -102,7 +100,7 @@ async fn register(at: &str, id: &str) -> Option<()> {
         .flatten()
 }
 
-/// Watches a service. Checks that the revision and the number of instances never decrease.
+/// Watches a service and asserts that its revision and instance count never decrease.
 struct Follower {
     stop: Arc<AtomicBool>,
     task: JoinHandle<(usize, u64)>,
@@ -124,7 +122,7 @@ impl Follower {
                         (instances, last) = (view.instances.len(), view.revision);
                     }
                     Ok(Ok(WatchEvent::Absent { .. })) => assert_eq!(last, 0, "service missing"),
-                    // For some time, no replica was available.
+                    // All replicas may be briefly unavailable.
                     Ok(Err(error)) => assert!(error.is_transient(), "{error}"),
                     Ok(Ok(WatchEvent::Staleness { .. })) | Err(_) => {}
                 }
@@ -140,7 +138,7 @@ impl Follower {
     }
 }
 
-/// The ids of the instances that a replica returns.
+/// Returns the instance IDs in a replica's local view.
 async fn served(cluster: &Cluster, id: u64) -> BTreeSet<String> {
     let view = cluster.operator_for(id).resolve("catalog", false).await;
     let instances = view
@@ -162,13 +160,13 @@ async fn all_serve(cluster: &Cluster, acknowledged: &[String]) {
 
 async fn promote(operator: &AdminClient, id: u64, replacing: Option<u64>) {
     let promoted = operator.promote_replica(id, replacing).await;
-    let promoted = promoted.expect("the replica gets a vote");
+    let promoted = promoted.expect("the replica is promoted");
     assert!(promoted.members().voters.contains(&id), "{promoted:?}");
 }
 
-/// At first, the new replica lacks more entries than a voter may lack.
+/// The learner starts too far behind to be promoted, so the request has to wait for it to catch up.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_gets_a_vote_right_after_it_was_taken_in() {
+async fn learner_can_be_promoted_immediately_after_joining() {
     let mut cluster = Cluster::start(1).await;
     for batch in 0..24 {
         let batch = (0..50).map(|number| format!("i{}", batch * 50 + number));
@@ -193,7 +191,7 @@ async fn a_replica_gets_a_vote_right_after_it_was_taken_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_grows_is_mended_and_shrinks_while_it_is_used() {
+async fn replicas_can_be_added_replaced_and_removed_under_load() {
     let mut cluster = Harness::replicas(1)
         .flags(&["--snapshot-count=40"])
         .start()
@@ -212,22 +210,22 @@ async fn a_registry_grows_is_mended_and_shrinks_while_it_is_used() {
     let again = operator
         .promote_replica(3, None)
         .await
-        .expect("replica 3 already has a vote");
+        .expect("replica 3 is already a voter");
     assert_eq!(
         (again.changed, &*again.members().voters),
         (false, &[1, 2, 3][..])
     );
 
-    // Replica 2 is lost permanently. Replica 4 replaces it in one step.
+    // Lose replica 2 permanently, and replace it with replica 4 in a single change.
     cluster.stop(2).await;
     cluster.destroy(2);
     cluster.join(4).await;
     promote(&operator, 4, Some(2)).await;
-    let status = operator.cluster_status().await.expect("answers");
+    let status = operator.cluster_status().await.expect("a response");
     let ids: Vec<u64> = status.replicas.iter().map(|replica| replica.id).collect();
     assert_eq!(ids, [1, 3, 4]);
 
-    // The leader is removed. It transfers the leadership first, and stops after its removal.
+    // Removing the leader makes it transfer leadership and then exit.
     let leader = cluster.leader().await;
     let removed = operator
         .remove_replica(leader, false)
@@ -261,7 +259,7 @@ async fn a_registry_grows_is_mended_and_shrinks_while_it_is_used() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_without_a_vote_serves_reads_and_watches_and_no_write_waits_for_it() {
+async fn learner_serves_clients_without_affecting_quorum() {
     let mut cluster = Cluster::start(1).await;
     cluster.reserve(2);
     cluster.join(2).await;
@@ -276,7 +274,7 @@ async fn a_replica_without_a_vote_serves_reads_and_watches_and_no_write_waits_fo
     let exact = cluster.operator_for(2).resolve("catalog", true).await;
     assert_eq!(exact.expect("there is a quorum").instances.len(), 1);
 
-    // With two voters, the loss of one replica would block writes. The loss of a learner does not.
+    // Losing the learner doesn't block writes, as losing one of two voters would.
     cluster.stop(2).await;
     cluster.register(1, "catalog", "v1", "b").await;
     cluster.restart(2).await;
@@ -289,7 +287,7 @@ async fn a_replica_without_a_vote_serves_reads_and_watches_and_no_write_waits_fo
     .await;
     follower.stop().await;
 
-    // Without the voter, the learner elects no leader, and reports that it has no quorum.
+    // A learner can't become the leader, so it reports quorum loss once the voter stops.
     let rejected = cluster.operator().transfer_leadership(Some(2)).await;
     assert!(matches!(rejected, Err(Error::Rejected(_))), "{rejected:?}");
     cluster.stop(1).await;
@@ -299,7 +297,7 @@ async fn a_replica_without_a_vote_serves_reads_and_watches_and_no_write_waits_fo
         |status| status.as_ref().is_ok_and(|status| !status.has_quorum),
     )
     .await;
-    assert_eq!(alone.expect("answers").leader_id, 0);
+    assert_eq!(alone.expect("a response").leader_id, 0);
     assert_eq!(served(&cluster, 2).await.len(), 2);
 }
 
@@ -320,10 +318,10 @@ async fn replica_that_lost_its_disk_votes_again_after_remove_add_and_promote() {
     assert!(served(&cluster, 2).await.contains("a"));
     assert!([1, 3].contains(&lead));
 
-    // Replica 3 stops. The other two replicas are a quorum.
+    // With replica 3 down, a write needs the rebuilt replica's vote.
     cluster.stop(3).await;
     cluster.register(2, "catalog", "v1", "b").await;
-    // For a moment after its last message, a leader still counts it as reachable.
+    // The leader considers replica 3 reachable for a short time after its last message.
     let noticed = async || {
         let status = operator.cluster_status().await.unwrap_or_default();
         let replicas = status.replicas.iter();
@@ -370,7 +368,7 @@ async fn rolling_restart_of_all_replicas_loses_no_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_was_removed_while_it_was_off_finds_out_when_it_starts() {
+async fn replica_removed_while_offline_exits_on_startup() {
     let mut cluster = Cluster::start(3).await;
     let operator = cluster.operator();
     cluster.stop(3).await;
@@ -379,12 +377,12 @@ async fn a_replica_that_was_removed_while_it_was_off_finds_out_when_it_starts() 
     cluster.restart(3).await;
     let reason = cluster.wait_for_exit(3).await;
     assert!(reason.contains("was removed from the cluster"), "{reason}");
-    // The cluster does not add this replica again.
+    // The removed replica must not have rejoined.
     cluster.register(1, "catalog", "v1", "a").await;
     assert_eq!(cluster.status(1).await.len(), 2);
 }
 
-/// Sends a heartbeat of a later term to replica 1, with a valid certificate of the sender.
+/// Sends replica 1 a heartbeat with a higher term, authenticated as replica `from`.
 async fn send_heartbeat(cluster: &Cluster, from: u64) -> Result<(), Status> {
     let mut peer = PeerClient::new(cluster.channel_as(1, &format!("replica/{from}")));
     let requested = IdentifyRequest {
@@ -414,7 +412,7 @@ async fn send_heartbeat(cluster: &Cluster, from: u64) -> Result<(), Status> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn raft_messages_of_replicas_that_are_no_members_are_refused() {
+async fn raft_messages_from_non_members_are_rejected() {
     let mut cluster = Cluster::start_secure(3).await;
     let operator = cluster.operator();
     cluster.stop(3).await;
@@ -433,7 +431,7 @@ async fn raft_messages_of_replicas_that_are_no_members_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replica_accepts_the_only_other_member_although_it_does_not_know_it() {
+async fn replica_forms_a_quorum_with_a_member_added_while_it_was_down() {
     let mut cluster = Cluster::start(3).await;
     cluster.reserve(4);
     cluster.stop(3).await;
@@ -441,7 +439,7 @@ async fn replica_accepts_the_only_other_member_although_it_does_not_know_it() {
     promote(&cluster.operator_for(4), 4, Some(1)).await;
     cluster.wait_for_exit(1).await;
     cluster.register(4, "catalog", "v1", "a").await;
-    // Replica 3 knows 1 and 2 as members. Its vote is needed for a leader.
+    // Replica 4 now needs a vote from replica 3, which still thinks its peers are 1 and 2.
     cluster.stop(2).await;
     let mut config = cluster.initial_member_config(3);
     config.members.remove(&ReplicaId(4));
@@ -460,7 +458,7 @@ async fn replica_accepts_the_only_other_member_although_it_does_not_know_it() {
 async fn learner_returns_after_the_only_voter_was_replaced() {
     let mut cluster = Cluster::start(1).await;
     cluster.reserve(2);
-    // These settings do not name replica 3.
+    // Capture the config now, so that it doesn't mention replica 3.
     let config = cluster.join_config(2);
     cluster.join(2).await;
     cluster.stop(2).await;
@@ -489,7 +487,7 @@ async fn moved_replica_announces_its_address() {
     let before = cluster.address(2);
     let now = cluster.reserve(2);
     assert_ne!(before, now);
-    // The other replicas continue without a restart.
+    // Only the moved replica restarts, so the others have to learn its address from it.
     cluster.restart(2).await;
     cluster.wait_until_all_ready().await;
     cluster.register(1, "catalog", "v1", "a").await;

@@ -1,4 +1,4 @@
-//! The policy of a route reaches every caller.
+//! Validation and propagation of load balancing policies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -17,7 +17,7 @@ use trimtab_tests::eventually::eventually;
 use trimtab_tests::instance::Instance;
 use trimtab_tests::watch_stream::Watch;
 
-/// A policy in which no field has its default value.
+/// Returns a policy with every field set to a non-default value.
 fn non_default_policy() -> Policy {
     Policy {
         fallback: FallbackPolicy::None,
@@ -72,7 +72,7 @@ async fn catalog() -> Cluster {
     cluster
 }
 
-/// Reads views until the route has this revision. Returns the route.
+/// Skips views until the route is at `revision`, and returns that route.
 async fn route_of(watch: &mut Watch, revision: u64) -> v1::Route {
     loop {
         let ResponseKind::View(update) = watch.next().await else {
@@ -128,7 +128,7 @@ async fn policy_reaches_callers_at_every_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rollback_goes_back_to_the_policy_even_after_a_restart() {
+async fn rollback_restores_the_policy_after_a_restart() {
     let mut cluster = catalog().await;
     shift(&cluster, canary(100), Some(non_default_policy()))
         .await
@@ -151,22 +151,22 @@ async fn a_rollback_goes_back_to_the_policy_even_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_policy_is_refused() {
+async fn invalid_policy_is_rejected() {
     let cluster = catalog().await;
     let rejected = shift(&cluster, ShiftTarget::Keep, None).await;
     let message = rejected.expect_err("the shift has no change").to_string();
-    assert!(message.contains("target must be one of"), "{message}");
+    assert!(message.contains("target must be weights"), "{message}");
     let too_much = Policy {
         subset_size: NonZeroU32::new(10_001),
         ..Policy::default()
     };
     let rejected = shift(&cluster, ShiftTarget::Keep, Some(too_much)).await;
     let message = rejected.expect_err("out of range").to_string();
-    let output = "policy.subset_size must be 0 to 10000, but is \"10001\"";
+    let output = "policy.subset_size must be between 0 and 10000 (got \"10001\")";
     assert!(message.contains(output), "{message}");
 }
 
-/// Makes `requests` calls, with or without a key. Returns the number of calls to each instance.
+/// Picks an endpoint `requests` times and returns the count for each instance.
 async fn picks(
     picker: &EndpointPicker,
     requests: u32,
@@ -185,7 +185,6 @@ async fn picks(
     counts
 }
 
-/// A running caller uses the new policy from the next view.
 #[tokio::test(flavor = "multi_thread")]
 async fn running_caller_applies_a_new_policy() {
     const REQUESTS: u32 = 60;

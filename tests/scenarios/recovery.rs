@@ -1,5 +1,4 @@
-//! Recovery after the loss of a quorum, from a surviving replica or from a backup. Callers and
-//! instances keep running.
+//! Disaster recovery from a surviving replica or a backup, with callers and instances running.
 
 mod actors;
 mod started_empty;
@@ -86,7 +85,7 @@ fn status_of(view: &ServiceView, id: &str) -> Option<InstanceStatus> {
 }
 
 async fn has_alarm(operator: &AdminClient, message: &str) -> bool {
-    let status = operator.cluster_status().await.expect("answers");
+    let status = operator.cluster_status().await.expect("a response");
     alarms::text(&status.alarms).contains(message)
 }
 
@@ -96,7 +95,7 @@ async fn leases(operator: &AdminClient) -> Vec<(String, u64)> {
     status.instances.into_iter().map(lease).collect()
 }
 
-/// Saves a snapshot of running replicas to a file.
+/// Downloads a snapshot from a running cluster to `path`.
 async fn save(operator: &AdminClient, allow_stale: bool, path: &Path) -> SnapshotFile {
     let download = operator.save_snapshot(allow_stale).await;
     let mut download = download.expect("begins");
@@ -108,8 +107,8 @@ async fn save(operator: &AdminClient, allow_stale: bool, path: &Path) -> Snapsho
     SnapshotFile::read(path).expect("a complete file")
 }
 
-/// Starts a new cluster with one replica from a snapshot. It has the address of replica `at`, which
-/// callers know.
+/// Restores a snapshot as a single-replica cluster, reusing replica `at`'s address so that callers
+/// can find it.
 async fn restore_cluster(
     snapshot: SnapshotFile,
     directory: PathBuf,
@@ -142,8 +141,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Sends a Raft message of a cluster to a replica. Returns the error code if the replica refuses
-/// it.
+/// Sends a Raft request with the given cluster ID, and returns the status code if it's rejected.
 async fn send_raft_message(address: &str, to_replica: u64, cluster_id: u64) -> Result<(), Code> {
     let mut peer = PeerClient::connect(format!("http://{address}"))
         .await
@@ -159,7 +157,7 @@ async fn send_raft_message(address: &str, to_replica: u64, cluster_id: u64) -> R
 
 #[cfg(feature = "full")]
 #[tokio::test(flavor = "multi_thread")]
-async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
+async fn clients_follow_a_cluster_restored_from_the_surviving_replica() {
     let files = TempDir::new().expect("a temporary directory");
     let mut cluster = Cluster::start(3).await;
     let _first = instance(&cluster.endpoints(), "catalog", "v1", "a").await;
@@ -171,7 +169,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     let before = view(&cluster.operator()).await;
     let leases_before = leases(&cluster.operator()).await;
 
-    // Two of three replicas are lost with their disks. An old copy of one disk is used later.
+    // Destroy two of the three replicas, keeping a copy of one's data for later.
     let old = files.path().join("old");
     for id in [1, 2] {
         cluster.stop(id).await;
@@ -181,11 +179,11 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
         cluster.destroy(id);
     }
     let survivor = cluster.operator_for(3);
-    // Before the survivor notices this, it may append a change to its log and answer that the
-    // outcome is unknown. Such a change may take effect later.
+    // Until the survivor notices the quorum loss, it could append a change to its log and report an
+    // unknown outcome. That change might then take effect after the restore.
     eventually(
         "the survivor to notice that the quorum is lost",
-        async || survivor.cluster_status().await.expect("answers"),
+        async || survivor.cluster_status().await.expect("a response"),
         |status| !status.has_quorum,
     )
     .await;
@@ -199,8 +197,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     let rejected = survivor.save_snapshot(false).await.expect_err("no quorum");
     assert!(rejected.to_string().contains("SaveSnapshot"), "{rejected}");
 
-    // The first snapshot has all entries that the survivor has applied. The data directory has all
-    // entries of its log.
+    // A live snapshot only covers applied entries, while the data directory has the whole log.
     let stale = save(&survivor, true, &files.path().join("stale")).await;
     assert_eq!(stale.header.source(), SnapshotFileSource::Replica);
     cluster.stop(3).await;
@@ -230,7 +227,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     assert!(after.revision > REVISION_BUMP && after.revision > before.revision);
     confirmed(&operator, after.revision).await;
 
-    // The caller has not stopped. It follows a shift and a rollback.
+    // The caller follows the new cluster's changes without a restart.
     let switched = switch(&operator, "v1").await;
     confirmed(&operator, switched).await;
     caller.wait_for_group("v1").await;
@@ -239,7 +236,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     caller.wait_for_group("v2").await;
     assert_eq!(view(&operator).await.route, before.route);
 
-    // The registry refuses a request from an instance of another cluster.
+    // Requests with an unrelated cluster ID are rejected.
     let for_other = DeregisterRequest {
         cluster_id: 0xfeed,
         ..DeregisterRequest::default()
@@ -250,7 +247,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
         Some(Code::Unavailable)
     );
 
-    // An old replica starts again. Neither cluster accepts the Raft messages of the other one.
+    // Resurrect an old replica. The two clusters must reject each other's Raft messages.
     let listener = TcpListener::bind(cluster.address(1)).await.expect("free");
     let mut config = config_at(cluster.address(1), &old);
     config.members = (1..=3)
@@ -269,12 +266,12 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     confirmed(&operator, rolled_back).await;
     caller.wait_for_group("v1").await;
     let status = cluster.operator_for(1).cluster_status().await;
-    let status = status.expect("answers");
+    let status = status.expect("a response");
     assert!(!status.has_quorum);
     let other = status.replicas.iter().find(|replica| replica.id == 3);
     let other = other.expect("an earlier member");
     assert!(!other.reachable && other.error.contains("belongs to cluster"));
-    let status = operator.cluster_status().await.expect("answers");
+    let status = operator.cluster_status().await.expect("a response");
     assert_eq!(status.replicas.len(), 1);
     let command = format!("`trimtab cluster remove 3 --endpoints {here}`");
     let named = async || has_alarm(&operator, &command).await;
@@ -304,7 +301,7 @@ async fn restored_backup_lacks_later_changes_and_instances_register_again() {
     assert_eq!(backup.header.source(), SnapshotFileSource::Quorum);
     let saved = view(&operator).await;
 
-    // After the backup: a new service, a new instance, and a switch that callers follow.
+    // Make changes that the backup will be missing: a service, an instance and a switch.
     let _late = instance(&cluster.endpoints(), "late", "v1", "l").await;
     let late_caller = start_caller(&cluster.endpoints(), "late").await;
     late_caller.wait_for_group("v1").await;
@@ -325,8 +322,7 @@ async fn restored_backup_lacks_later_changes_and_instances_register_again() {
         DEFAULT_SETTLE_TIME,
     )
     .await;
-    // Instances that the backup does not have register again before any caller gets a view. No call
-    // fails in the meantime.
+    // Instances missing from the backup re-register before any view is served, so no request fails.
     let after = view(&operator).await;
     assert_eq!(after.route, saved.route);
     assert_eq!(status_of(&after, "c"), Some(InstanceStatus::Ready));
@@ -334,8 +330,7 @@ async fn restored_backup_lacks_later_changes_and_instances_register_again() {
     caller.wait_for_group("v1").await;
     late_caller.wait_for_group("v1").await;
     late_caller.stop_and_assert_no_failures().await;
-    // A change that expects the lost route is refused. A change that expects the restored route
-    // succeeds.
+    // Conditional changes must expect the restored route's revision, not the lost one's.
     let mut shift = ServiceShift::new("catalog", ShiftTarget::SwitchTo("v2".to_owned()));
     shift.expected_route_revision = Some(lost);
     let options = ChangeOptions::default();
@@ -351,7 +346,7 @@ async fn restored_backup_lacks_later_changes_and_instances_register_again() {
 
 #[cfg(feature = "full")]
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_reach_the_running_release_after_an_older_backup_is_restored() {
+async fn traffic_stays_on_the_live_release_after_restoring_an_old_backup() {
     let files = TempDir::new().expect("a temporary directory");
     let mut cluster = Cluster::start(1).await;
     let operator = cluster.operator();
@@ -387,7 +382,7 @@ async fn calls_reach_the_running_release_after_an_older_backup_is_restored() {
     assert_eq!(status.route().weights_by_group(), weights);
     let alarm = status.alarms[0].to_string();
     assert!(alarm.ends_with("trimtab reroute catalog"), "{alarm}");
-    // The lease of the old instance expires later.
+    // Traffic must also stay on v3 after the dead v1 instance's lease expires.
     eventually(
         "the old instance to be removed",
         async || view(&operator).await,
@@ -398,14 +393,14 @@ async fn calls_reach_the_running_release_after_an_older_backup_is_restored() {
     assert_eq!(
         caller.served_by("v2"),
         before,
-        "the rejected release must get no call"
+        "the rejected release must receive no traffic"
     );
     caller.stop_and_assert_no_failures().await;
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_is_saved_at_any_replica_while_writes_go_on() {
+async fn any_replica_can_save_a_snapshot_during_writes() {
     let files = TempDir::new().expect("a temporary directory");
     let cluster = Cluster::start(3).await;
     let stop = Arc::new(AtomicBool::new(false));
@@ -423,7 +418,7 @@ async fn a_snapshot_is_saved_at_any_replica_while_writes_go_on() {
         })
     };
     for id in 1..=3 {
-        // Register through another replica than the one that saves the snapshot.
+        // Write through a different replica from the one that saves the snapshot.
         let through = id % 3 + 1;
         let mark = format!("mark-{id}");
         let response = cluster.register(through, "marked", "v1", &mark).await;
@@ -452,7 +447,7 @@ async fn a_snapshot_is_saved_at_any_replica_while_writes_go_on() {
 
 #[cfg(feature = "full")]
 #[tokio::test(flavor = "multi_thread")]
-async fn callers_stay_with_the_registry_they_follow_while_an_endpoint_answers_with_it() {
+async fn callers_stay_with_their_cluster_while_it_is_reachable() {
     let files = TempDir::new().expect("a temporary directory");
     let mut cluster = Cluster::start(3).await;
     let _first = instance(&cluster.endpoints(), "catalog", "v1", "a").await;
@@ -468,8 +463,8 @@ async fn callers_stay_with_the_registry_they_follow_while_an_endpoint_answers_wi
     confirmed(&operator, switched).await;
     caller.wait_for_group("v2").await;
 
-    // Two old replicas are started by mistake. They have a quorum, and another route. Then the new
-    // registry restarts, so that callers try all endpoints.
+    // Two old replicas are started by mistake and form a quorum with an outdated route. Restarting
+    // the new registry then makes callers try every endpoint.
     for id in [1, 3] {
         cluster.restart(id).await;
     }
@@ -487,7 +482,7 @@ async fn callers_stay_with_the_registry_they_follow_while_an_endpoint_answers_wi
         "no call may follow the old registry"
     );
 
-    // When only the old registry answers at the endpoints, callers follow it.
+    // Callers only return to the old registry once it's the only one left.
     node.shutdown().await;
     cluster.restart(2).await;
     caller.wait_for_group("v1").await;
@@ -495,7 +490,7 @@ async fn callers_stay_with_the_registry_they_follow_while_an_endpoint_answers_wi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_cluster_grows_to_three_and_bears_the_loss_of_its_first_replica() {
+async fn restored_cluster_can_grow_and_survive_losing_its_first_replica() {
     let files = TempDir::new().expect("a temporary directory");
     let mut cluster = Cluster::start(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
@@ -520,7 +515,7 @@ async fn a_restored_cluster_grows_to_three_and_bears_the_loss_of_its_first_repli
         cluster.join(id).await;
         let operator = cluster.operator();
         eventually(
-            "the new replica to catch up and get a vote",
+            "the new replica to catch up and be promoted",
             async || operator.promote_replica(id, None).await.is_ok(),
             |promoted| *promoted,
         )

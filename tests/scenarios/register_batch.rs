@@ -1,4 +1,4 @@
-//! Registration of many instances with one request. Each instance has its own result.
+//! Batch registration, with a separate result for each instance.
 
 use trimtab_proto::v1::register_batch_result::Result as Said;
 use trimtab_proto::v1::registration_client::RegistrationClient;
@@ -23,7 +23,7 @@ fn request(id: &str) -> RegisterRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn batch_registration_refuses_only_the_invalid_instances() {
+async fn batch_registration_rejects_only_the_invalid_instances() {
     let cluster = Cluster::start(3).await;
     for replica in cluster.running() {
         let request = |id: &str| {
@@ -75,7 +75,7 @@ async fn batch_registration_refuses_only_the_invalid_instances() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn instances_of_one_batch_have_separate_leases() {
+async fn batched_instances_have_independent_leases() {
     let cluster = Cluster::start(1).await;
     let mut alike = request("i0");
     let other = |number| OtherInstance {
@@ -125,7 +125,7 @@ async fn instances_of_one_batch_have_separate_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn batch_with_an_instance_of_another_service_is_refused() {
+async fn batch_including_another_service_is_denied() {
     let cluster = Cluster::start_secure(1).await;
     let mut cart = RegistrationClient::new(cluster.channel_as(1, "service/cart"));
     let of_service = |service: &str| RegisterRequest {

@@ -1,4 +1,4 @@
-//! The client crate finds the traits that a response has lost.
+//! The client crate's detection of missing response features.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use trimtab_tests::feature_vectors;
 
 const KIND: (&str, u16) = ("GET /", 200);
 
-/// Reads the body in parts of this size.
+/// Extracts a response's features, feeding in the body in chunks of `part_bytes`.
 fn read(
     headers: &[(String, String)],
     body: &[u8],
@@ -47,7 +47,7 @@ fn compare(control: &Features, canary: &Features) -> Comparison {
 }
 
 #[test]
-fn each_vector_gets_its_result_however_its_body_is_divided() {
+fn test_vectors_pass_regardless_of_chunk_size() {
     for case in feature_vectors::cases() {
         for part_bytes in [1, 7, 100_000] {
             let [control, canary] = [&case.control, &case.canary]
@@ -65,7 +65,7 @@ fn each_vector_gets_its_result_however_its_body_is_divided() {
 }
 
 #[test]
-fn without_bodies_no_trait_is_from_a_body() {
+fn body_is_ignored_when_body_reading_is_disabled() {
     for response in feature_vectors::cases().iter().map(|case| &case.control) {
         let [with_body, without] =
             [&response.body()[..], b""].map(|body| read(&response.headers, body, 7, false));
@@ -99,7 +99,7 @@ fn empty_protobuf_field_is_lost_unless_the_message_is_compressed_or_long() {
 
 proptest! {
     #[test]
-    fn any_body_gives_only_names_that_are_safe_to_print(body in vec(any::<u8>(), 0..200)) {
+    fn feature_names_are_always_safe_to_print(body in vec(any::<u8>(), 0..200)) {
         let framed = [&[0, 0, 0, 0, body.len() as u8], &body[..]].concat();
         let quoted = [b"{\"", &body[..], b"\":1}"].concat();
         for features in [of_type("application/grpc", &framed), of_type("application/json", &quoted)] {

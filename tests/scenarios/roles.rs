@@ -1,4 +1,4 @@
-//! The requests that each role may send. Covers every method of every gRPC service.
+//! Checks every role's permissions against every gRPC method.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -19,7 +19,7 @@ const DEPLOYER: &str = "deployer/cart/catalog";
 const SOURCE: &str = "source/prod";
 const BACKUP: &str = "backup/cron";
 const READER: &str = "reader";
-/// The certificates of these roles have expired. Their grace periods have not.
+/// The `EXPIRED_*` roles have certificates that are expired but still within the grace period.
 const EXPIRED_OPERATOR: &str = "operator/expired";
 const EXPIRED_SERVICE: &str = "service/expired";
 const EXPIRED_DEPLOYER: &str = "deployer/expired";
@@ -38,7 +38,7 @@ const READS: &[&str] = &[
     SOURCE,
     EXPIRED_SOURCE,
 ];
-/// These roles may not read.
+/// Backup roles have no read permission.
 const BACKUP_JOBS: &[&str] = &[BACKUP, EXPIRED_BACKUP];
 const REGISTERS: &[&str] = &[REPLICA, OPERATOR, SERVICE, EXPIRED_SERVICE];
 const SYNCS: &[&str] = &[REPLICA, OPERATOR, SOURCE];
@@ -47,7 +47,7 @@ const SAVES: &[&str] = &[REPLICA, OPERATOR, BACKUP];
 const OPERATES: &[&str] = &[REPLICA, OPERATOR];
 const REPLICATES: &[&str] = &[REPLICA];
 
-/// The roles that may send each request, except `GetReplicaId`, which all may send.
+/// The roles allowed to call each method. `GetReplicaId` is omitted because it's open to all.
 const ALLOWED: &[(&str, &[&str])] = &[
     ("trimtab.v1.Discovery/ListServices", READS),
     ("trimtab.v1.Discovery/Resolve", READS),
@@ -106,7 +106,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// All requests that the `.proto` files define.
+/// Returns every method defined in the `.proto` files.
 fn requests() -> Vec<String> {
     let protos = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto");
     let files = [
@@ -133,25 +133,25 @@ fn requests() -> Vec<String> {
     requests
 }
 
-/// Whether an empty request is refused because of the role of the client.
+/// Sends an empty request and returns whether the method's role check denied it.
 async fn is_denied(channel: Channel, request: &str) -> bool {
     let mut client = Grpc::new(channel);
     client.ready().await.expect("connected");
     let path: PathAndQuery = format!("/{request}").parse().expect("a path");
     let codec: ProstCodec<(), ()> = ProstCodec::default();
-    // This waits only for the headers. Some requests open a stream that does not end.
+    // Only wait for the response headers, since some methods stream indefinitely.
     let response = client.server_streaming(Request::new(()), path, codec);
     let response = timeout(WAIT_TIMEOUT, response).await.expect(request);
-    let rejection = format!("{} (", request.rsplit('/').next().unwrap_or_default());
+    let method = request.rsplit('/').next().unwrap_or_default();
+    let rejection = format!("permission denied for {method} (");
     match response {
         Err(status) if status.code() == Code::PermissionDenied => {
-            let message = status.message();
-            message.starts_with(&rejection) && message.contains(") is refused")
+            status.message().starts_with(&rejection)
         }
         Err(status) => {
             let is_answer = std::error::Error::source(&status).is_none();
             assert!(is_answer, "{request}: {status}");
-            let is_unknown = status.message().starts_with("there is no");
+            let is_unknown = status.message().starts_with("unknown method");
             assert!(!is_unknown, "the replica does not know {request}");
             false
         }
@@ -160,7 +160,7 @@ async fn is_denied(channel: Channel, request: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_role_may_send_its_requests_and_no_others() {
+async fn each_role_has_exactly_the_expected_permissions() {
     let all = [READS, BACKUP_JOBS].concat();
     let mut allowed: BTreeMap<&str, &[&str]> = ALLOWED.iter().copied().collect();
     allowed.insert("trimtab.v1.Cluster/GetReplicaId", &all);
@@ -177,8 +177,9 @@ async fn each_role_may_send_its_requests_and_no_others() {
             let Some(roles) = allowed.get(&*request) else {
                 panic!("{request} is not in the table: which roles may send it?");
             };
-            // The replica ends the connection after some errors, so that a renewed certificate is
-            // used. An allowed request can have such an error too: an empty one names replica 0.
+            // Use a fresh connection, because the replica disconnects after some errors to make
+            // clients pick up a renewed certificate. Even a permitted method can trigger this,
+            // since an empty request claims to be from replica 0.
             let channel = cluster.channel_as(1, role);
             if is_denied(channel, &request).await == roles.contains(role) {
                 wrong.push(format!("{role}: {request}"));

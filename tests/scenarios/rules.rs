@@ -1,4 +1,4 @@
-//! The client crate obeys rules, and the registry shows their calls apart from the shares.
+//! Routing rules in the client crate, and how their traffic is reported separately.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::instance::{Behavior, Instance, requests};
 
-/// The rule for the calls of [`as_tester`].
+/// Returns a rule that routes [`as_tester`] requests to `group`.
 pub(crate) fn tester_to(group: &str) -> Rule {
     Rule::new(Condition::Header("x-tester=alice".into()), group)
 }
@@ -37,7 +37,7 @@ pub(crate) async fn send(
     Ok(catalog.get_item(request).await?.into_inner().group)
 }
 
-/// The group of the first instance has all weight.
+/// Starts a registry with the given instances. The first one's group receives all traffic.
 async fn catalog(instances: impl IntoIterator<Item = &Instance>) -> (Cluster, Client) {
     let cluster = Cluster::start(1).await;
     for instance in instances {
@@ -50,7 +50,7 @@ async fn catalog(instances: impl IntoIterator<Item = &Instance>) -> (Cluster, Cl
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_request_of_the_vectors_goes_to_its_group() {
+async fn test_vectors_route_to_the_expected_groups() {
     let vectors = include_str!("../vectors/rules.json");
     let vectors: Value = serde_json::from_str(vectors).expect("JSON");
     let text = |value: &Value| value.as_str().expect("a text").to_owned();
@@ -70,7 +70,7 @@ async fn each_request_of_the_vectors_goes_to_its_group() {
             request = request.header(text(&header[0]), text(&header[1]));
         }
         let request = request.body(Body::empty()).expect("a request");
-        // The instance responds with an error, which also names the group.
+        // The path isn't a real method, but even an error response carries `PickInfo`.
         let response = balancer.call(request).await.expect("a response");
         let picked = response.extensions().get::<PickInfo>().expect("a pick");
         assert_eq!(*picked.group, text(&vector["group"]), "{vector}");
@@ -78,7 +78,7 @@ async fn each_request_of_the_vectors_goes_to_its_group() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retries_and_hedges_stay_in_the_group_of_the_rule() {
+async fn retries_and_hedges_stay_in_the_matched_group() {
     let (old, new) = (Instance::start("v1", "a"), Instance::start_group("v2", 2));
     let (cluster, client) = catalog([&old, &new[0], &new[1]]).await;
     let builder = || client.service("catalog").idempotent(true);
@@ -100,7 +100,7 @@ async fn retries_and_hedges_stay_in_the_group_of_the_rule() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn call_fails_without_an_instance_unless_its_rule_has_a_fallback() {
+async fn request_fails_without_an_instance_unless_its_rule_has_a_fallback() {
     let (old, mut new) = (Instance::start("v1", "a"), Instance::start("v2", "b"));
     let (cluster, client) = catalog([&old, &new]).await;
     let balancer = client
@@ -136,7 +136,7 @@ async fn call_fails_without_an_instance_unless_its_rule_has_a_fallback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_by_rule_are_counted_apart_and_in_flight_with_the_others() {
+async fn rule_traffic_is_counted_separately_but_included_in_totals() {
     let instance = Instance::start("v1", "a");
     let (cluster, client) = catalog([&instance]).await;
     let balancer = client

@@ -1,4 +1,4 @@
-//! The registry scrapes instances: bad endpoints, TLS, and calls that go around the weights.
+//! Scraping instance metrics: faulty endpoints, TLS and traffic that bypasses the weights.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 
-/// Registers an instance. Its endpoint behaves as the `path` says.
+/// Registers an instance whose metrics endpoint has the behavior that `path` selects in `respond`.
 async fn instance(client: &Client, service: &str, group: &str, path: &'static str) -> Registration {
     let listener = TcpListener::bind(unused_address()).await.expect("bound");
     let (address, started) = (
@@ -52,7 +52,7 @@ async fn respond(mut stream: TcpStream, path: &str, started: Instant) -> io::Res
     stream
         .write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes())
         .await?;
-    // 200 calls in a second.
+    // The counter grows by 200 requests per second.
     let requests = |route| {
         format!(
             "http_requests_total{{handler=\"{route}\",code=\"200\"}} {}\n",
@@ -88,8 +88,7 @@ fn clients(cluster: &Cluster) -> (Client, AdminClient) {
     )
 }
 
-/// Starts a rollout of v2 with one step.
-/// A rollout with only a bake at 50 %.
+/// Returns a plan whose only step is a bake at 50%.
 fn plan(bake_seconds: u64) -> Plan {
     Plan {
         steps_basis_points: vec![5_000],
@@ -139,7 +138,7 @@ fn is_in(state: RolloutState) -> impl Fn(&DescribeResponse) -> bool {
     }
 }
 
-/// The warnings or the refusal of a dry run.
+/// Dry-runs a teardown and returns its warnings or its error message.
 async fn tear_down(
     operator: &AdminClient,
     service: &str,
@@ -167,7 +166,7 @@ async fn tear_down(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_endpoint_is_named_without_its_body() {
+async fn scrape_errors_do_not_leak_the_response_body() {
     let cluster = Cluster::start(1).await;
     let (client, operator) = clients(&cluster);
     let check = async |(path, reasons): (&'static str, &[&str])| {
@@ -183,13 +182,13 @@ async fn bad_endpoint_is_named_without_its_body() {
         );
     };
     let cases: [(_, &[_]); 6] = [
-        ("/hangs", &["did not end in time"]),
-        // The speed of the machine decides which limit comes first.
-        ("/gigabyte", &["more than 16 MiB", "did not end in time"]),
-        ("/long-line", &["no known metric"]),
+        ("/hangs", &["request timed out"]),
+        // Which limit is hit first depends on the machine's speed.
+        ("/gigabyte", &["exceeds 16 MiB", "request timed out"]),
+        ("/long-line", &["no recognized metrics"]),
         ("/redirects", &["status 302"]),
-        ("/nan", &["no known metric"]),
-        ("/page", &["no known metric"]),
+        ("/nan", &["no recognized metrics"]),
+        ("/page", &["no recognized metrics"]),
     ];
     join_all(cases.map(check)).await;
 }
@@ -206,8 +205,8 @@ async fn canary_whose_endpoint_hangs_is_held_and_delays_no_other_rollout() {
     }
     cluster.stop(cluster.leader().await).await;
     until(&operator, "good", is_in(RolloutState::Completed)).await;
-    // On a busy machine, the rollout may first be held because it has too few calls.
-    let reason = "instance v2 cannot be read: its response did not end";
+    // On a busy machine, the rollout may first be held for lack of traffic.
+    let reason = "scrape instance v2: request timed out";
     until(&operator, "stuck", |status| {
         let mut rollout = status.rollout.iter();
         rollout.any(|held| held.state() == RolloutState::Held && held.message.contains(reason))
@@ -216,7 +215,7 @@ async fn canary_whose_endpoint_hangs_is_held_and_delays_no_other_rollout() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_around_the_weights_raise_an_alarm_and_refuse_a_teardown() {
+async fn traffic_bypassing_the_weights_raises_an_alarm_and_blocks_teardown() {
     let cluster = Cluster::start(1).await;
     let (client, operator) = clients(&cluster);
     let mut instances = Vec::new();
@@ -229,7 +228,7 @@ async fn calls_around_the_weights_raise_an_alarm_and_refuse_a_teardown() {
         ] {
             instances.push(instance(&client, service, group, path).await);
         }
-        // A release is judged after it has shipped only with a baseline, which needs 36 s here.
+        // Analysis only continues after a rollout if there's a baseline, which takes 36 s here.
         let plan = Plan {
             allow_bypass,
             ..plan(40)
@@ -259,7 +258,7 @@ async fn calls_around_the_weights_raise_an_alarm_and_refuse_a_teardown() {
         .await
         .expect_err("in use");
     assert!(
-        rejection.contains("by its own metrics: /cart"),
+        rejection.contains("requests in 1s to /cart"),
         "{rejection}"
     );
     for (service, group, force) in [
@@ -272,7 +271,7 @@ async fn calls_around_the_weights_raise_an_alarm_and_refuse_a_teardown() {
             .await
             .expect(group);
         assert_eq!(
-            warnings.contains("no known metric"),
+            warnings.contains("no recognized metrics"),
             group == "unknown",
             "{warnings}"
         );

@@ -1,4 +1,4 @@
-//! Transfers over a slow link. They take longer than any time limit, but make progress.
+//! Slow transfers must not time out as long as they're making progress.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::harness::Harness;
 use trimtab_tests::proxy::{Proxy, Throttle};
 
-/// Starts a registry whose service `catalog` has this many megabytes.
+/// Starts a registry whose `catalog` service holds about `megabytes` MB of metadata.
 async fn registry(megabytes: u32) -> Cluster {
     let cluster = Harness::replicas(1)
         .flags(&["--snapshot-count=1"])
@@ -46,7 +46,7 @@ async fn registry(megabytes: u32) -> Cluster {
     cluster
 }
 
-/// A megabyte takes 25 seconds.
+/// Starts a proxy that takes 25 seconds to transfer a megabyte.
 fn slow_link(target: &str) -> Proxy {
     let throttle = Throttle {
         bytes_per_second: Some(40_000),
@@ -74,7 +74,7 @@ async fn snapshot_that_takes_more_than_a_minute_reaches_a_new_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backup_takes_longer_than_its_deadline() {
+async fn backup_can_outlast_the_request_timeout() {
     let cluster = registry(1).await;
     let link = slow_link(&cluster.endpoints());
     let operator = AdminClient::new(Replicas::parse(&link.address()).expect("valid"));
@@ -93,7 +93,7 @@ async fn large_view_reaches_a_caller() {
     let link = slow_link(&cluster.endpoints());
     let client = Client::new(&link.address()).expect("valid");
 
-    // `connect` gives up before the transfer ends, and the transfer goes on.
+    // Connect lazily, because `connect` would time out before the view arrives.
     let balancer = client.service("catalog").connect_lazy().expect("valid");
     eventually(
         "the first view",

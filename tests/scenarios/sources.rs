@@ -1,4 +1,4 @@
-//! Sources over real sockets: one active stream, changes of the leader, and rights.
+//! Source streams: active/standby failover, leader changes and permissions.
 
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
@@ -17,7 +17,7 @@ fn channel(cluster: &Cluster, id: u64) -> Channel {
     endpoint.expect("a URI").connect_lazy()
 }
 
-/// Tries the replicas until a stream is active, as a sync does.
+/// Tries each replica until a stream becomes active, as the sync controller does.
 async fn active(cluster: &Cluster, connect: impl Fn(u64) -> Channel) -> SourceStream {
     let open = async || {
         for id in cluster.running() {
@@ -41,7 +41,7 @@ async fn instances(cluster: &Cluster, service: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn second_stream_waits_and_its_equal_set_makes_no_revision() {
+async fn standby_stream_takes_over_without_creating_a_revision() {
     let cluster = Cluster::start(1).await;
     let pods = [pod("v1", "a"), pod("v1", "b")];
     let mut first = active(&cluster, |id| channel(&cluster, id)).await;
@@ -72,7 +72,7 @@ async fn second_stream_waits_and_its_equal_set_makes_no_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn instances_stay_over_a_change_of_the_leader_and_orphans_leave_with_the_list() {
+async fn instances_survive_a_leader_change_and_unlisted_services_are_pruned() {
     let mut cluster = Cluster::start(3).await;
     let mut stream = active(&cluster, |id| channel(&cluster, id)).await;
     for service in ["cart", "catalog"] {
@@ -96,7 +96,7 @@ async fn instances_stay_over_a_change_of_the_leader_and_orphans_leave_with_the_l
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_instance_is_refused_and_the_others_are_written() {
+async fn invalid_instance_is_rejected_without_affecting_the_others() {
     let cluster = Cluster::start(1).await;
     let mut stream = active(&cluster, |id| channel(&cluster, id)).await;
     let foreign = SourceInstance {
@@ -120,7 +120,7 @@ async fn invalid_instance_is_refused_and_the_others_are_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refused_instance_does_not_get_the_service_after_a_loss_of_data() {
+async fn source_cannot_take_over_a_service_after_data_loss() {
     let (lost, empty) = tokio::join!(Cluster::start(1), Cluster::start(1));
     lost.register(1, "pay", "main", "machine").await;
     let before = active(&lost, |id| channel(&lost, id)).await;
@@ -131,7 +131,7 @@ async fn refused_instance_does_not_get_the_service_after_a_loss_of_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn source_acts_only_for_itself_and_its_instances_get_the_identity_of_their_service() {
+async fn source_cannot_impersonate_another_or_choose_instance_identities() {
     let cluster = Cluster::start_secure(1).await;
     let other = SourceStream::open(cluster.channel_as(1, "source/b"), "a", "thief").await;
     let rejected = other.expect("open").heartbeat().await;
@@ -152,7 +152,7 @@ async fn source_acts_only_for_itself_and_its_instances_get_the_identity_of_their
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deploying_source_changes_only_services_whose_instances_are_all_its_own() {
+async fn deployer_source_can_only_change_services_it_fully_owns() {
     let cluster = Cluster::start_secure(1).await;
     let connect = |source: &str| cluster.channel_as(1, &format!("source/{source}"));
     let mut other = active(&cluster, |_| connect("a")).await;
@@ -189,7 +189,7 @@ async fn deploying_source_changes_only_services_whose_instances_are_all_its_own(
     for (source, service, rules, why) in [
         ("a", "other", None, "--deployer-sources a"),
         ("deploying", "other", None, "another source"),
-        ("deploying", "leased", None, "with a lease"),
+        ("deploying", "leased", None, "self-registered instances"),
         ("deploying", "empty", None, "no instances"),
         (
             "deploying",

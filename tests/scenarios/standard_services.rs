@@ -1,4 +1,4 @@
-//! The standard gRPC services of a replica: health and reflection.
+//! The standard gRPC health and reflection services.
 
 use std::net::SocketAddr;
 
@@ -55,7 +55,7 @@ async fn replica_without_quorum_stays_ready_until_it_restarts() {
         assert_eq!(health(address, check).await, Ok(Serving), "{check:?}");
     }
 
-    // It cannot catch up, so it serves no views.
+    // After a restart, the replica needs a quorum to catch up before it's ready again.
     cluster.stop(1).await;
     cluster.restart(1).await;
     wait_for_health(address, "liveness", Serving).await;

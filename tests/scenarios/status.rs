@@ -1,4 +1,4 @@
-//! The status of many services, and of callers that use an older route.
+//! Status reporting for many services and for lagging callers.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use trimtab_tests::eventually::eventually;
 use trimtab_tests::watch_stream::Watch;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn status_of_all_services_counts_callers_of_all_replicas() {
+async fn overview_counts_callers_across_replicas() {
     let cluster = Cluster::start(3).await;
-    // More services than one change may name.
+    // Exceed the limit of 64 services per change, which must not apply to status.
     let services: Vec<String> = (0..70).map(|number| format!("s{number:02}")).collect();
     for service in &services {
         cluster.register(1, service, "v1", "a").await;
@@ -42,7 +42,7 @@ async fn status_of_all_services_counts_callers_of_all_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn caller_that_uses_an_older_route_is_named_with_its_age() {
+async fn lagging_caller_is_reported_with_its_lag() {
     let cluster = Cluster::start(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
@@ -64,7 +64,7 @@ async fn caller_that_uses_an_older_route_is_named_with_its_age() {
         |status| !status.alarms.is_empty(),
     )
     .await;
-    let alarm = "callers that use an older route: \"web-3-name\" for ";
+    let alarm = "callers are using an outdated route: \"web-3-name\" for ";
     assert!(
         status.alarms[0].message.starts_with(alarm),
         "{:?}",
@@ -111,7 +111,7 @@ async fn service_whose_instances_are_all_starting_is_listed() {
     );
     assert_eq!(services[0].groups[0].starting, 1);
 
-    // With a caller it is an outage.
+    // Having no ready instances only counts as an outage once the service has a caller.
     let watch = Watch::open(&cluster, 1, "web").await;
     watch.subscribe("catalog", None).await;
     let is_down = |all: &DescribeAllResponse| all.services[0].health() == ServiceHealth::Down;

@@ -1,4 +1,4 @@
-//! Watches, their resumption, and acks, with a plain gRPC client.
+//! Watching, resuming and acknowledging views with a raw gRPC client.
 
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,7 @@ async fn switch(cluster: &Cluster, service: &str, group: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shift_reaches_the_callers_of_every_replica_whole() {
+async fn shift_reaches_callers_on_every_replica_atomically() {
     let cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
@@ -67,7 +67,7 @@ async fn ack_of_a_revision_that_was_not_sent_is_ignored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn registry_without_data_says_that_it_is_new_until_it_restarts() {
+async fn only_a_newly_created_registry_announces_a_warmup_period() {
     let mut cluster = Cluster::start(1).await;
     let (_, founded) = Watch::open_with_welcome(&cluster, 1, "w").await;
     let warmup_remaining = founded.warmup_remaining.expect("it is new");
@@ -81,7 +81,7 @@ async fn registry_without_data_says_that_it_is_new_until_it_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_resumes_from_what_the_caller_holds() {
+async fn watch_resumes_from_the_known_revision() {
     let cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
     let mut first = Watch::open(&cluster, 1, "w").await;
@@ -136,7 +136,7 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
     prompt.ack("catalog", revision).await;
     slow.ack("catalog", revision - 1).await;
 
-    // Send the request to the replica that has neither of the two streams.
+    // Query the replica that neither caller is connected to.
     let request = AcksRequest {
         services: vec!["catalog".to_owned()],
         revision,
@@ -162,7 +162,7 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
         ("slow", "slow-name", 2)
     );
 
-    // A group is not torn down while a laggard may still call it.
+    // Teardown is rejected while a lagging caller may still be using the group.
     let teardown = Teardown {
         service: "catalog".to_owned(),
         group: "v1".to_owned(),
@@ -189,10 +189,10 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
     assert_eq!((complete.callers, complete.confirmed), (2, 2));
     assert!(responses.next().await.is_none());
 
-    // A group is not torn down shortly after a call.
+    // Teardown is also rejected if the group has had recent traffic.
     prompt.send(load("v1", 7, Duration::ZERO)).await;
     eventually(
-        "the reported calls",
+        "the load report",
         async || operator.describe("catalog").await.expect("described"),
         |status| status.group("v1").is_some_and(|group| group.requests == 7),
     )
@@ -204,7 +204,7 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
     let rejected = operator.teardown(&loud, &ChangeOptions::default()).await;
     let message = rejected.expect_err("it was called").to_string();
     assert!(
-        message.contains("must get no calls for 600.0 s"),
+        message.contains("must be idle for 600.0 s"),
         "{message}"
     );
     operator
@@ -230,9 +230,9 @@ fn load(group: &str, requests: u64, age: Duration) -> RequestKind {
     })
 }
 
-/// The caller may be connecting to another replica. Until then, it uses its last view.
+/// A disconnected caller may be failing over to another replica while still using its last view.
 #[tokio::test(flavor = "multi_thread")]
-async fn caller_counts_for_a_while_after_its_stream_ended() {
+async fn acks_wait_for_a_recently_disconnected_caller() {
     let cluster = Cluster::start(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
@@ -272,7 +272,7 @@ async fn invalid_watch_message_ends_the_stream_with_an_error() {
     let rejected = responses
         .next()
         .await
-        .expect("an answer")
+        .expect("a response")
         .expect_err("no hello");
     assert_eq!(rejected.code(), Code::InvalidArgument);
     assert!(rejected.message().contains("hello"), "{rejected:?}");

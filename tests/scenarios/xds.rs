@@ -1,5 +1,4 @@
-//! xDS over real sockets. The tests send the messages of the clients themselves.
-//! `tests/system/interop` has real clients.
+//! xDS protocol tests with hand-written messages. See `tests/system/interop` for real clients.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -26,7 +25,7 @@ use trimtab_server::cluster::WARMUP_PERIOD;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 
-/// An ADS stream. The test sends its messages.
+/// A manually driven ADS stream.
 struct Ads {
     requests: mpsc::Sender<DiscoveryRequest>,
     responses: Streaming<DiscoveryResponse>,
@@ -59,8 +58,7 @@ impl Ads {
     async fn open_with(address: SocketAddr, first: DiscoveryRequest) -> Ads {
         let (requests, receiver) = mpsc::channel(16);
         let mut client = AggregatedDiscoveryServiceClient::new(channel(address).await);
-        // The server starts its response with the first message, so the request must be there
-        // before.
+        // Queue the first request up front, because the server won't respond until it arrives.
         requests.send(first).await.expect("the channel has room");
         let stream = client.stream_aggregated_resources(ReceiverStream::new(receiver));
         Ads {
@@ -76,7 +74,7 @@ impl Ads {
             .expect("the stream is open");
     }
 
-    /// Reads the next response, which must have this type. Acknowledges it.
+    /// Reads and acknowledges the next response, asserting that its type is `kind`.
     async fn take(&mut self, kind: Type, name: &str) -> DiscoveryResponse {
         let next = tokio::time::timeout(WAIT_TIMEOUT, self.responses.next());
         let response = next
@@ -166,7 +164,7 @@ async fn a_switch_reaches_xds_clients_and_waits_for_their_acks() {
     let reported = ads.take(Type::Route, "catalog").await;
     assert_eq!(weights(&reported), [("catalog/v2".to_owned(), 10_000)]);
 
-    // The client has the new route, but not the endpoints of the group.
+    // The ack doesn't count until the client also has the new group's endpoints.
     let operator = cluster.operator_for(3);
     let services = ["catalog".to_owned()];
     let mut acks = operator.acks(&services, revision);
@@ -180,7 +178,7 @@ async fn a_switch_reaches_xds_clients_and_waits_for_their_acks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn last_instance_with_weight_leaves_and_xds_clients_get_the_dark_group() {
+async fn xds_clients_fall_back_to_a_dark_group_when_the_active_one_is_empty() {
     let cluster = Cluster::start(1).await;
     let old = cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
@@ -205,7 +203,7 @@ async fn last_instance_with_weight_leaves_and_xds_clients_get_the_dark_group() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replica_without_quorum_sends_xds_clients_away_then_serves_what_it_knows() {
+async fn replica_without_quorum_disconnects_xds_clients_then_serves_stale_views() {
     let mut cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
@@ -228,7 +226,8 @@ async fn replica_without_quorum_sends_xds_clients_away_then_serves_what_it_knows
     .await;
     rejected.expect_err("the address is closed");
 
-    // Clients that found no other replica connect again. They stay when there is a leader again.
+    // The port reopens for clients that found no other replica, and their streams survive the next
+    // election.
     let mut ads = Ads::open(address).await;
     ads.begin("catalog/v1").await;
     cluster.restart(1).await;
@@ -239,7 +238,7 @@ async fn replica_without_quorum_sends_xds_clients_away_then_serves_what_it_knows
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn xds_client_with_view_is_answered_when_registry_is_no_longer_new() {
+async fn resuming_xds_client_waits_for_registry_warmup() {
     let started = Instant::now();
     let cluster = Cluster::start(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
@@ -258,19 +257,19 @@ async fn xds_client_with_view_is_answered_when_registry_is_no_longer_new() {
     );
 }
 
-/// gRPC clients may need up to 144 seconds to connect again.
+/// gRPC clients can take up to 144 seconds to reconnect.
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_wait_for_xds_callers_from_before_a_restart() {
     let mut cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
-    // Without a leader, replica 2 would end its xDS streams. So the restart must cause no election.
+    // Avoid an election during the restart, since replica 2 would close its xDS streams.
     cluster
         .operator()
         .transfer_leadership(Some(2))
         .await
         .expect("replica 2 leads");
-    // Two clients with the same bootstrap file, at different replicas.
+    // Connect two clients with identical bootstrap files to different replicas.
     let mut late = Ads::open(cluster.xds_address(1)).await;
     late.begin("catalog/v1").await;
     let mut stays = Ads::open(cluster.xds_address(2)).await;
@@ -324,16 +323,16 @@ async fn changes_wait_for_xds_callers_from_before_a_restart() {
     let mut back = Ads::open(cluster.xds_address(3)).await;
     back.begin("catalog/v2").await;
     while !next().await.complete {}
-    // `back` may be a new process, and `late` may still call the group.
+    // `back` could be a new process, in which case `late` may still be using v1.
     let rejected = operator.teardown(&teardown, &options).await;
     let message = rejected.expect_err("the time is not over").to_string();
     assert!(
-        message.contains("cannot be told from new ones"),
+        message.contains("cannot always be distinguished from new ones"),
         "{message}"
     );
 }
 
-/// A stream of load reports. The test sends its messages.
+/// A manually driven load reporting (LRS) stream.
 struct LoadReports {
     requests: mpsc::Sender<LoadStatsRequest>,
     _responses: Streaming<LoadStatsResponse>,
@@ -368,7 +367,7 @@ impl LoadReports {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_in_progress_of_xds_client_refuse_teardown() {
+async fn in_flight_xds_requests_block_teardown() {
     let cluster = Cluster::start(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
@@ -401,11 +400,11 @@ async fn requests_in_progress_of_xds_client_refuse_teardown() {
     let rejected = operator.teardown(&teardown, &options).await;
     let message = rejected.expect_err("calls in flight").to_string();
     assert!(
-        message.contains("2 calls in flight from 1 caller: \"shop-7\" (2)"),
+        message.contains("2 requests in flight from 1 caller: \"shop-7\" (2)"),
         "{message}"
     );
 
-    // Clients omit clusters without calls.
+    // Clients omit idle clusters from their reports.
     reports.send(Vec::new()).await;
     eventually("the next report", in_flight, |requests| {
         *requests == Some(0)
@@ -415,7 +414,7 @@ async fn requests_in_progress_of_xds_client_refuse_teardown() {
     torn_down.expect("no calls in flight");
 }
 
-/// The report of calls to a cluster that this group answered.
+/// Builds stats for requests that were sent to `cluster` and served by `group`.
 fn answered(cluster: &str, group: &str, requests: u64) -> ClusterStats {
     ClusterStats {
         cluster_name: cluster.to_owned(),
@@ -456,12 +455,12 @@ async fn fallbacks_do_not_count_as_unreachable_until_a_drain_has_ended() {
         *unreachable > 0
     })
     .await;
-    // The first reports after a drain still have calls from it.
+    // Counting resumes after a delay, since the first reports still cover the drained period.
     assert!(undrained.elapsed() >= Duration::from_secs(3));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fallbacks_count_as_unreachable_and_calls_by_name_have_no_share() {
+async fn fallbacks_count_as_unreachable_and_direct_requests_do_not_affect_shares() {
     let cluster = Cluster::start(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
@@ -487,7 +486,7 @@ async fn fallbacks_count_as_unreachable_and_calls_by_name_have_no_share() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_that_xds_clients_report_are_counted_with_the_others() {
+async fn xds_load_reports_are_included_in_group_totals() {
     let cluster = Cluster::start(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
     let reports = LoadReports::open(cluster.xds_address(1)).await;
@@ -503,7 +502,7 @@ async fn calls_that_xds_clients_report_are_counted_with_the_others() {
     reports.send(vec![stats]).await;
     let operator = cluster.operator();
     eventually(
-        "the reported calls",
+        "the load report",
         async || operator.describe("catalog").await.expect("described"),
         |status| {
             let group = status.group("v1");

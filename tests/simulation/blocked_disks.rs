@@ -1,4 +1,4 @@
-//! Blocks the disk of a replica, and checks that its callers leave.
+//! Stalls a replica's disk and checks that its callers are told to move to another replica.
 
 use trimtab_registry::replica::ReplicaId;
 
@@ -7,11 +7,11 @@ use crate::machines::machine_index;
 use crate::packet::Node;
 use crate::world::World;
 
-/// Callers must leave within 5 s, in ticks.
+/// How long a stalled replica may keep its callers (5 seconds).
 const LEAVE_WITHIN_TICKS: u64 = 100;
 
 impl World {
-    /// Often this is the disk of the leader.
+    /// Stalls the disk of `replica` or, half the time, of the leader.
     pub(crate) fn block_disk(&mut self, replica: ReplicaId) {
         let leader = self.current_leader().filter(|_| self.rng.per_mille(500));
         let machine = &mut self.machines[machine_index(leader.unwrap_or(replica))];
@@ -20,7 +20,8 @@ impl World {
         self.counts.blocked_disks += 1;
     }
 
-    /// Runs at each tick of a replica.
+    /// Checks that a stalled replica sheds its callers, and ends the stall when due. Runs on every
+    /// tick.
     pub(crate) fn check_serving(&mut self, replica: ReplicaId) -> Result<(), String> {
         let leader = self.leader_of_others(replica);
         let machine = &mut self.machines[machine_index(replica)];
@@ -37,7 +38,7 @@ impl World {
         };
         if machine.ticks_with_callers > LEAVE_WITHIN_TICKS {
             return Err(format!(
-                "the disk of replica {replica} blocks, and it keeps its callers"
+                "replica {replica} kept its callers despite a blocked disk"
             ));
         }
         if host.is_blocked() && machine.blocked_until <= self.now {
@@ -46,7 +47,7 @@ impl World {
         Ok(())
     }
 
-    /// The leader of a current replica that would answer this one.
+    /// Returns the leader, other than `replica`, that a reachable, up-to-date peer would report.
     fn leader_of_others(&self, replica: ReplicaId) -> Option<ReplicaId> {
         let reaches = |from, to| {
             let (from, to) = (Node::Replica(from), Node::Replica(to));

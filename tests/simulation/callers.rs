@@ -1,4 +1,4 @@
-//! Processes that call services: the client's own resolver and picker, on simulated streams and
+//! Simulated callers, which run the production resolver and picker over simulated streams and
 //! connections.
 
 use std::collections::BTreeMap;
@@ -19,39 +19,39 @@ use crate::requests::{Call, InFlight};
 use crate::rng::SimRng;
 use crate::world::{Event, SERVICES, World};
 
-/// The time between two calls of a caller to a service, in milliseconds.
+/// Interval between a caller's requests to each service, in milliseconds.
 const REQUEST_INTERVAL: u64 = 100;
-/// The same for a busy caller.
+/// Request interval for a busy caller, in milliseconds.
 const BUSY_REQUEST_INTERVAL: u64 = 20;
 
-/// Something that a caller does at a scheduled time.
+/// A scheduled caller action. `usize` fields are indexes into [`SERVICES`].
 #[derive(Debug, Clone)]
 pub(crate) enum CallerAction {
-    /// Call every service once.
+    /// Send one request to each service.
     Call,
-    /// Handle the answer to a call.
+    /// Handle the response to the request with this ID.
     Response(u64),
-    /// Open a stream.
+    /// Open a watch stream.
     Open,
-    /// Check the timeouts of the stream.
+    /// Check whether the watch stream has timed out.
     CheckTimeouts,
-    /// Report the load.
+    /// Send a load report.
     Report,
-    /// Use the newest received view of a service for calls.
+    /// Start routing with the latest view received for a service.
     ApplyView(usize),
-    /// Acknowledge the revision that calls use.
+    /// Ack the revision that is currently used for routing.
     Ack(usize),
-    /// Try to connect.
+    /// Try to connect to an instance.
     Connect(usize, Arc<str>, u64),
     /// Check whether a connection still works.
     Ping(usize, Arc<str>),
-    /// Run the load balancing of a service, which has something due at this time.
+    /// Fire the balancer timer that was set for this time.
     TickBalancer(usize, u64),
-    /// Run the load balancing of a service, because several calls to an instance failed.
+    /// Run outlier detection after repeated failures on an instance.
     CheckFailures(usize),
 }
 
-/// One calling process.
+/// A caller process.
 #[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) number: usize,
@@ -59,14 +59,13 @@ pub(crate) struct Caller {
     pub(crate) core: Core,
     pub(crate) rng: SimRng,
     pub(crate) stream: Option<u64>,
-    /// The previous stream.
     pub(crate) previous_stream: Option<u64>,
     pub(crate) connections: [BTreeMap<Arc<str>, Connection>; 2],
-    /// The newest view of each service that calls use or will use soon.
+    /// Revision and digest of the latest view applied or scheduled to be applied, per service.
     followed: [(u64, Option<u64>); 2],
-    /// When the load balancing of each service runs next, if nothing happens before.
+    /// When each service's balancer timer fires, or `u64::MAX` if it isn't set.
     next_balancer_tick: [u64; 2],
-    /// Calls that wait for an instance.
+    /// Requests queued until an instance becomes available.
     pub(crate) waiting: Vec<Call>,
     pub(crate) in_flight: BTreeMap<u64, InFlight>,
     pub(crate) picks: [Picks; 2],
@@ -110,20 +109,19 @@ impl Caller {
             .map(|connection| connection.state)
     }
 
-    /// The number of calls that wait for an instance, and the number of calls that an instance is
-    /// processing.
+    /// Returns the number of queued and in-flight requests.
     pub(crate) fn in_flight(&self) -> (usize, usize) {
         (self.waiting.len(), self.in_flight.len())
     }
 
-    /// The number of calls that wait although an instance is available.
+    /// Returns the number of requests that are still queued even though an instance is available.
     pub(crate) fn stuck_requests(&self) -> usize {
         let is_stuck = |call: &&Call| self.picks[call.service].has_available_instance();
         self.waiting.iter().filter(is_stuck).count()
     }
 
-    /// An instance has a new connection. Its ejection ends, and calls that have tried it may try it
-    /// again.
+    /// Records a new connection to an instance, which clears its ejection and makes it eligible for
+    /// retries again.
     pub(crate) fn opened(&mut self, service: usize, id: &str) {
         self.picks[service].ejected.remove(id);
         let in_flight = self
@@ -154,7 +152,7 @@ impl World {
         self.at(self.now + wait, Event::Caller(number, life, action));
     }
 
-    /// Starts or restarts a caller without any state.
+    /// Starts or restarts a caller with empty state.
     pub(crate) fn start_caller(&mut self, number: usize) {
         if let Some(stream) = self.callers[number].stream {
             self.on_peer_exit(stream, false);
@@ -220,7 +218,7 @@ impl World {
                 }
             }
             CallerAction::TickBalancer(service, at) => {
-                // Skip this if another time was scheduled in the meantime.
+                // Ignore a timer that has since been rescheduled.
                 if self.callers[number].next_balancer_tick[service] == at {
                     self.callers[number].next_balancer_tick[service] = u64::MAX;
                     self.refresh_balancer(number, service)?;
@@ -285,7 +283,7 @@ impl World {
         self.flush(number)
     }
 
-    /// Closes the stream to the replica, and schedules a stream to the next one.
+    /// Closes the watch stream and schedules a reconnect after `wait`.
     fn leave(&mut self, number: usize, wait: Duration) {
         if let Some(stream) = self.callers[number].stream.take() {
             self.on_peer_exit(stream, false);
@@ -293,13 +291,13 @@ impl World {
         self.schedule_caller_action(number, wait.as_millis() as u64, CallerAction::Open);
     }
 
-    /// Sends the pending messages of the caller.
+    /// Sends the caller's pending watch requests, checking each ack.
     fn flush(&mut self, number: usize) -> Result<(), String> {
         let Some(stream) = self.callers[number].stream else {
             return Ok(());
         };
         while let Some(mut request) = self.callers[number].core.next_request() {
-            // Planted bugs that alter views need whole views, not deltas.
+            // Planted bugs can only tamper with full views, so disable deltas.
             let misreads =
                 self.setup.planted == Some(PlantedBug::KeepsOldRoute) || self.tampers_with_views();
             if misreads && let Some(RequestKind::Subscribe(subscribe)) = &mut request.kind {
@@ -310,13 +308,13 @@ impl World {
                 let used = self.callers[number].core.used(&ack.service);
                 if ack.revision >= lost_registry::FIRST {
                     return Err(format!(
-                        "caller {number} confirms {} of {}, a revision of the lost registry",
+                        "caller {number} acked {} for {}, a revision of the lost registry",
                         ack.revision, ack.service
                     ));
                 }
                 if used < ack.revision {
                     return Err(format!(
-                        "caller {number} confirms {} of {}, its calls follow {used}",
+                        "caller {number} acked revision {} of {} while still routing with {used}",
                         ack.revision, ack.service
                     ));
                 }
@@ -374,7 +372,8 @@ impl World {
         }
     }
 
-    /// Schedules the use of new views for calls. In production, a separate task does this.
+    /// Schedules new views to be applied after a short delay, since production applies them in a
+    /// separate task.
     fn schedule_view_updates(&mut self, number: usize) -> Result<(), String> {
         for (service, name) in SERVICES.iter().enumerate() {
             let caller = &mut self.callers[number];
@@ -410,7 +409,7 @@ impl World {
             self.counts.moved += 1;
         } else if used < before {
             return Err(format!(
-                "caller {number} went back from {before} to {used} of {}",
+                "caller {number} regressed from revision {before} to {used} of {}",
                 SERVICES[service]
             ));
         }
@@ -428,12 +427,12 @@ impl World {
             let is_held = held.values().any(|holding| holding.address == **address);
             connection.is_verified |= !is_held && connection.state != ConnectionState::Disconnected;
         }
-        // Check now and again below: calls can start in between, and the next step may change the
-        // order of groups.
+        // Update expectations on both sides of the tick, since requests can start in between and
+        // the tick may change the group rotation.
         self.expect_picks(number, service)?;
         self.tick_balancer(number, service, true)?;
         self.expect_picks(number, service)?;
-        // The ack follows after the last call with an older picker has started.
+        // The real client only acks once every request holding an older picker has started.
         let wait = if self.rng.per_mille(20) {
             self.rng.between(5, 100)
         } else {
@@ -443,8 +442,7 @@ impl World {
         self.try_waiting(number, service)
     }
 
-    /// Runs the load balancing of a service for what is due, and records which instances are
-    /// ejected.
+    /// Runs a service's balancer timers and records which instances are ejected.
     pub(crate) fn tick_balancer(
         &mut self,
         number: usize,
@@ -459,7 +457,7 @@ impl World {
             self.execute_connection_command(number, service, command);
         }
         if let Some(due) = due {
-            // Round up to whole milliseconds, so that it does not run too early.
+            // Round up to whole milliseconds so that the timer never fires early.
             let at = due.as_nanos().div_ceil(1_000_000) as u64;
             let at = at.max(self.now + 1);
             let agreed = &mut self.callers[number].next_balancer_tick[service];

@@ -1,4 +1,4 @@
-//! Connections from callers to instances: how they open and break, and when callers notice it.
+//! Connections from callers to instances, including reconnects and failure detection.
 
 use std::sync::Arc;
 
@@ -10,21 +10,21 @@ use crate::packet::Node;
 use crate::planted::PlantedBug;
 use crate::world::{SERVICES, World};
 
-/// The first and the longest delay before a broken connection is opened again, in milliseconds.
+/// Initial and maximum reconnect backoff, in milliseconds.
 const BACKOFF_MIN: u64 = 50;
 const BACKOFF_MAX: u64 = 3_000;
-/// The time after which an attempt to connect fails, in milliseconds.
+/// Connect timeout, in milliseconds.
 const CONNECT_TIMEOUT: u64 = 1_000;
 
 /// A connection to an instance.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) state: ConnectionState,
-    /// The process at the other end, if there is one.
+    /// Fleet index of the process at the other end.
     pub(crate) peer: usize,
     /// Whether the registry has listed the instance since the connection last broke.
     pub(crate) is_verified: bool,
-    /// The number of the current attempt to connect. Events of earlier attempts are ignored.
+    /// Sequence number of the current connection attempt, used to ignore stale events.
     attempt: u64,
     /// Whether the first attempt has timed out.
     has_waited: bool,
@@ -110,7 +110,7 @@ impl World {
         self.set_connection_state(number, service, address, ConnectionState::Disconnected)
     }
 
-    /// Records that a connection came up or went down, and tells the caller.
+    /// Records a connection state change and notifies the caller's balancer.
     pub(crate) fn set_connection_state(
         &mut self,
         number: usize,
@@ -146,7 +146,7 @@ impl World {
         self.try_waiting(number, service)
     }
 
-    /// The instance of a service that is, or was, registered at an address.
+    /// Returns the instance of `service` that is or was registered at `address`.
     fn instance_at(&self, service: usize, address: &str) -> usize {
         let is_there = |instance: &Instance| {
             instance.service.as_str() == SERVICES[service] && instance.address() == address
@@ -154,7 +154,7 @@ impl World {
         self.fleet.iter().position(is_there).unwrap_or(0)
     }
 
-    /// The process that listens at an address, or the last one that did.
+    /// Returns the process listening on `address`, falling back to a dead one with that address.
     fn listener(&self, address: &str) -> usize {
         let all =
             || (0..self.fleet.len()).filter(|number| self.fleet[*number].address() == address);
@@ -162,14 +162,15 @@ impl World {
         living.or_else(|| all().next()).unwrap_or(0)
     }
 
-    /// The process that a caller's calls to an instance reach.
+    /// Returns the process that actually receives a caller's requests for `instance`, which can
+    /// differ after address reuse.
     pub(crate) fn peer(&self, caller: usize, service: usize, instance: usize) -> usize {
         let address = self.fleet[instance].address();
         let connection = self.callers[caller].connections[service].get(&*address);
         connection.map_or(instance, |connection| connection.peer)
     }
 
-    /// Whether packets pass in both directions, and a process listens there.
+    /// Returns whether the instance is running and packets get through in both directions.
     pub(crate) fn reaches(&self, caller: usize, instance: usize) -> bool {
         let (here, there) = (Node::Caller(caller), Node::Instance(instance));
         !self.fleet[instance].is_dead()
@@ -183,8 +184,8 @@ impl World {
                 .is_none()
     }
 
-    /// An instance's process ended. Connected callers notice it soon if packets from its machine
-    /// reach them, and later if not.
+    /// Schedules connected callers to detect an instance's exit, which takes longer across a
+    /// partition.
     pub(crate) fn on_instance_exit(&mut self, instance: usize) {
         let address: Arc<str> = self.fleet[instance].address().into();
         for caller in 0..self.callers.len() {
@@ -204,7 +205,7 @@ impl World {
         }
     }
 
-    /// Cuts a caller and an instance off from each other until `until`.
+    /// Drops packets from a caller to an instance until `until`.
     pub(crate) fn partition_from_instance(&mut self, caller: usize, instance: usize, until: u64) {
         let (here, there) = (Node::Caller(caller), Node::Instance(instance));
         self.network.partition(here, there, until);

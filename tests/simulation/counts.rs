@@ -1,6 +1,6 @@
-//! Counters of what happened in the runs.
+//! Event counters that show what the runs exercised.
 
-/// The counters of one run, or the sums over several.
+/// Counters for one run, or totals across several.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) events: u64,
@@ -11,7 +11,7 @@ pub(crate) struct Counts {
     pub(crate) bit_flips: u64,
     /// Replicas that stopped because of a flipped bit.
     pub(crate) corruption_exits: u64,
-    /// Replicas that lost synced data because of a flipped bit, and did not notice.
+    /// Replicas that silently lost synced data because of a flipped bit.
     pub(crate) truncated_logs: u64,
     pub(crate) pauses: u64,
     pub(crate) blocked_disks: u64,
@@ -23,22 +23,22 @@ pub(crate) struct Counts {
     pub(crate) operations: u64,
     pub(crate) unanswered: u64,
     pub(crate) undecided: u64,
-    /// Calls that registered several instances.
-    pub(crate) together: u64,
+    /// Successful batch registrations.
+    pub(crate) batch_registrations: u64,
     pub(crate) expired: u64,
     pub(crate) zone_partitions: u64,
     /// Instances that a rolling update replaced.
     pub(crate) rolled: u64,
-    /// Addresses of dead instances that another process got.
+    /// Addresses that a new process reused after an instance died.
     pub(crate) reused: u64,
-    /// Calls that reached such a process instead of the dead one.
+    /// Requests that reached the wrong process because of address reuse.
     pub(crate) misdirected: u64,
     pub(crate) views: u64,
     pub(crate) deltas: u64,
-    /// Deltas that were altered, so that they did not fit the caller's view.
+    /// Deltas that were deliberately corrupted before reaching the caller.
     pub(crate) corrupted_deltas: u64,
     pub(crate) rivals: u64,
-    /// Wrong reports to a replica that another replica's process has ended.
+    /// False reports that a peer replica's process had exited.
     pub(crate) false_exit_reports: u64,
     pub(crate) stops: u64,
     pub(crate) flows: u64,
@@ -46,31 +46,31 @@ pub(crate) struct Counts {
     pub(crate) requests: u64,
     pub(crate) waits: u64,
     pub(crate) requests_lost: u64,
-    /// Calls that an instance answered with an error, and that were not retried.
+    /// Requests that received an error response and weren't retried.
     pub(crate) requests_failed: u64,
     pub(crate) retries: u64,
-    /// Instances or releases that failed calls or were slow.
+    /// Times that errors or latency were injected into an instance or release.
     pub(crate) degradations: u64,
     pub(crate) switches: u64,
-    /// Views that dropped instances which a caller kept.
+    /// View updates after which a caller retained a removed instance.
     pub(crate) shrinks: u64,
-    /// Cases in which a caller replaced the view of a lost registry.
+    /// Times that a caller replaced a lost registry's view with one from the new registry.
     pub(crate) moved: u64,
     pub(crate) members_added: u64,
     pub(crate) members_promoted: u64,
     /// Promotions that replaced another voter.
     pub(crate) members_replaced: u64,
     pub(crate) members_removed: u64,
-    /// Removed replicas that noticed their removal, and stopped.
+    /// Replicas that shut down after learning of their removal.
     pub(crate) members_gone: u64,
     pub(crate) disks_lost: u64,
     pub(crate) rollouts: u64,
-    /// Rollouts whose last step the leader made.
+    /// Rollouts that the leader advanced past their last step.
     pub(crate) shipped: u64,
-    /// Rollouts that the leader rolled back because of their calls.
+    /// Rollbacks triggered by canary analysis, including trial rollbacks.
     pub(crate) rolled_back_releases: u64,
     pub(crate) steps_back: u64,
-    /// Moves of rollouts that reached the log in a later term.
+    /// Rollout moves that reached the log in a later term than they were decided in.
     pub(crate) late_moves: u64,
     /// The checksum of all events.
     pub(crate) trace: u64,
@@ -97,7 +97,7 @@ impl Counts {
         self.operations += other.operations;
         self.unanswered += other.unanswered;
         self.undecided += other.undecided;
-        self.together += other.together;
+        self.batch_registrations += other.batch_registrations;
         self.expired += other.expired;
         self.zone_partitions += other.zone_partitions;
         self.rolled += other.rolled;

@@ -1,4 +1,4 @@
-//! Checks that no command undoes the decision of an operator by accident.
+//! Checks that no command accidentally undoes an operator's decision.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,8 @@ pub(crate) fn check(
     at: Position,
     command: &Command,
 ) -> Result<(), &'static str> {
-    // The abort of a rollout also takes back those of its services that have had a later rollout.
+    // Aborting a multi-service rollout rolls back all of its services, even those that have had a
+    // newer rollout since.
     let updated = match command {
         Command::UpdateRollout(asked) => Some(&asked.service),
         _ => None,
@@ -41,11 +42,11 @@ pub(crate) fn check(
                 (old.group(&group.name)).is_some_and(|old| old.rolled_back_by.is_some());
             let is_marked = group.rolled_back_by.is_some();
             if is_marked && new.weight(&group.name) > 0 {
-                return Err("a group that is rolled back has weight");
+                return Err("a rolled-back group has weight");
             }
             let has_rule = (new.route()).is_some_and(|route| route.rules.targets(&group.name));
             if has_rule && (is_marked || group.retiring) {
-                return Err("a group that is rolled back or torn down has a rule");
+                return Err("a rule targets a rolled-back or torn-down group");
             }
             // `rollouts/checks.rs` checks when a canary may get weight.
             let is_canary = |registry: &Registry| {
@@ -59,9 +60,9 @@ pub(crate) fn check(
                 continue;
             }
             if was_marked && !is_marked && !may_lift {
-                return Err("a rollback did not hold");
+                return Err("a group lost its rolled-back state");
             }
-            // A group that was torn down returns with its mark.
+            // A group that is recreated after a teardown keeps its rolled-back state.
             let is_new = group.created == at.revision();
             let was_suspended =
                 (old.group(&group.name)).is_some_and(|old| old.suspended_rollback.is_some());
@@ -71,11 +72,11 @@ pub(crate) fn check(
                 && !was_suspended
                 && !matches!(undo, Some(Undo::Group(_)))
             {
-                return Err("a group is rolled back, but no rollback meant it");
+                return Err("a group was marked as rolled back without a rollback targeting it");
             }
         }
         if let Some(Undo::Group(Some(group))) = undo {
-            // A standby group only loses its rules.
+            // Rolling back a standby group only removes its rules.
             if old.group_state(group) != Some(GroupState::Standby)
                 && (new.group(group)).is_some_and(|group| group.rolled_back_by.is_none())
             {
@@ -87,13 +88,14 @@ pub(crate) fn check(
         }
         let is_report = matches!(command, Command::Register(_) | Command::RegisterBatch(_));
         if is_report && old.route() != new.route() && !would_hold(before, old, at, command) {
-            return Err("a reported route would replace one that an operator has asked for");
+            return Err("a reported route would replace one set by an operator");
         }
     }
     Ok(())
 }
 
-/// Whether the other groups keep their weight, if one of them was added since `group` got weight.
+/// Returns `false` if another group gained weight after `group` did, yet rolling back `group`
+/// changed which other groups have weight.
 fn keeps_other_groups(old: &Service, new: &Service, group: &GroupName) -> bool {
     let others = |weights: &Weights| -> BTreeSet<GroupName> {
         let names = weights.iter().map(|(name, _)| name.clone());
@@ -109,8 +111,9 @@ fn keeps_other_groups(old: &Service, new: &Service, group: &GroupName) -> bool {
     !were_changed || others(&new_route.weights) == current
 }
 
-/// Whether the route would have stayed, had an operator asked for it just before `registration`
-/// arrived. Scripts begin too late to meet this case by chance.
+/// Returns whether the route would survive `registration` if an operator had just set it.
+///
+/// Scripts start too late in a run to hit this race, so it's replayed on a copy of the registry.
 fn would_hold(before: &Registry, old: &Service, at: Position, registration: &Command) -> bool {
     let Some(route) = old.route() else {
         return true;

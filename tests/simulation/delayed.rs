@@ -16,7 +16,7 @@ use self::table::{ROWS, Row};
 use crate::packet::{Node, Outbox, Request};
 use crate::world::World;
 
-/// Something that orders and applies commands.
+/// A command log, backed by either a bare state machine or a simulated cluster.
 trait Log {
     fn registry(&self) -> &Registry;
 
@@ -26,7 +26,9 @@ trait Log {
     fn elect(&mut self) -> Result<(), String>;
 }
 
-/// With `is_replay`, a first copy of the delayed command arrives on time.
+/// Checks that the row's delayed command has no effect once newer ones have been applied.
+///
+/// If `is_replay` is set, a first copy of the command also arrives on time.
 fn check(log: &mut impl Log, row: &Row, is_replay: bool) -> Result<(), String> {
     perform(log, row.setup)?;
 
@@ -89,7 +91,7 @@ impl Log for World {
         let bytes = encode_command(command);
         let since = self.registry().applied().index;
 
-        // Like a client, it tries another replica if one is slow or has been removed.
+        // Retry on random replicas, as a client would, since one may be slow or removed.
         for _ in 0..300 {
             let replica = self.rng.replica(self.replicas());
             let mut out = Outbox::default();

@@ -12,19 +12,19 @@ use trimtab_tests::simulated_caller::ConnectionState;
 use crate::callers::Caller;
 use crate::vanished_instances::RetainedInstances;
 
-/// The instances that may get calls.
+/// The instances that are eligible for traffic.
 #[derive(Debug)]
 pub(crate) struct Expected {
     pub(crate) revision: u64,
-    /// Whether calls follow the route's weights, and not a fallback.
+    /// Whether traffic follows the route's weights rather than a fallback.
     pub(crate) weighted: bool,
-    /// The groups that carry the calls.
+    /// The groups that receive traffic.
     pub(crate) groups: BTreeMap<String, ServingGroup>,
-    /// All groups with weight, whether they carry calls or not.
+    /// All groups with weight, including those that can't currently serve.
     pub(crate) weights: Vec<(String, u32)>,
 }
 
-/// A group that carries calls.
+/// A group that receives traffic.
 #[derive(Debug)]
 pub(crate) struct ServingGroup {
     pub(crate) weight: u32,
@@ -33,7 +33,7 @@ pub(crate) struct ServingGroup {
     pub(crate) instances: Vec<Member>,
 }
 
-/// One instance.
+/// An instance as a caller sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Member {
     pub(crate) id: String,
@@ -44,7 +44,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// READY and connected.
+    /// Returns whether the instance is ready and connected.
     pub(crate) fn is_healthy(&self) -> bool {
         self.is_ready && self.state == ConnectionState::Connected
     }
@@ -56,8 +56,9 @@ impl ServingGroup {
     }
 }
 
-/// Computes which instances may get calls. `held` has instances that the caller keeps although a
-/// view dropped them.
+/// Computes which instances are eligible for traffic.
+///
+/// `held` contains the instances that the caller has retained after their removal from the view.
 pub(crate) fn expect(
     revision: u64,
     view: Option<&ServiceView>,
@@ -69,7 +70,8 @@ pub(crate) fn expect(
     let weight = |name: &GroupName| weights.get(name.as_ref()).copied().unwrap_or(0);
     let policy = view.map_or_else(RoutePolicy::default, |view| view.route.policy);
     let mut groups: BTreeMap<&GroupName, GroupState> = BTreeMap::new();
-    // If a view dropped a group together with its instances, the group carried calls before.
+    // A retained instance's group may be gone from the view. It was serving, so treat it as
+    // standby.
     groups.extend(
         held.values()
             .map(|holding| (&holding.group, GroupState::Standby)),
@@ -114,7 +116,8 @@ pub(crate) fn expect(
     expected
 }
 
-/// The instances of a group that may take calls, and for which the caller keeps a connection.
+/// Returns a group's ready, suspect and retained instances for which the caller maintains a
+/// connection.
 fn members(
     view: Option<&ServiceView>,
     group: &GroupName,
@@ -151,7 +154,7 @@ fn members(
     members
 }
 
-/// `None` if no endpoint of the group is connected, or connecting for the first time.
+/// Selects a group's eligible instances, or returns `None` if all of them are disconnected.
 fn serving_group(weight: u32, candidates: &[Member]) -> Option<ServingGroup> {
     if candidates
         .iter()

@@ -1,4 +1,4 @@
-//! The failures of a run. The seed decides which kinds of failures a run has.
+//! Fault injection. The seed determines which kinds of fault are enabled in a run.
 
 use trimtab_registry::replica::ReplicaId;
 
@@ -10,45 +10,46 @@ use crate::packet::{Node, Outbox};
 use crate::rng::SimRng;
 use crate::world::{Event, GROUPS, SERVICES, World};
 
-/// The number of kinds that happen at random times. Each kind has one bit in `World::kinds`.
+/// Number of fault kinds that `World::fault` draws from. Every kind, including the higher-numbered
+/// ones below, is enabled by its bit in `World::kinds`.
 const KINDS: u64 = 15;
-/// A replica crashes. Often this is the leader.
+/// A replica crashes, with a bias toward the leader.
 pub(crate) const CRASHES: u64 = 4;
-/// The disk of a replica is slow.
+/// A replica's disk syncs slowly.
 pub(crate) const SLOW_DISKS: u64 = 7;
-/// A replica stands still for up to 15 seconds.
+/// A replica freezes for up to 15 seconds.
 pub(crate) const PAUSES: u64 = 8;
-/// Instances fail calls, or are slow.
+/// Instances return errors or respond slowly.
 const DEGRADATIONS: u64 = 15;
-/// A replica crashes right after it entered a new term, and perhaps voted.
+/// A replica crashes right after entering a new term, possibly having just voted.
 const CRASHES_AFTER_VOTE: u64 = 16;
-/// A bit changes on the disk of a replica. In one run, this is always the same replica.
+/// A bit flips on a replica's disk. Only one replica's disk is corrupt at a time.
 const BIT_FLIPS: u64 = 17;
-/// A second candidate asks for the vote of a replica that has voted, crashed and restarted.
+/// A replica votes, crashes and restarts, then receives a second vote request in the same term.
 const RIVALS: u64 = 18;
 /// Replicas are added, promoted, replaced and removed (`operator.rs`).
 pub(crate) const MEMBERS: u64 = 19;
-/// Disks are lost, and their replicas replaced. Only in runs with `MEMBERS`.
+/// Replicas lose their disks and are replaced. Requires `MEMBERS`.
 pub(crate) const LOST_DISKS: u64 = 20;
 /// The instances of one service are replaced by rolling updates (`rolling.rs`).
 pub(crate) const ROLLING: u64 = 21;
-/// Disks block for up to 15 seconds, instead of being slow (`blocked_disks.rs`).
+/// Turns `SLOW_DISKS` faults into complete stalls of up to 15 seconds (`blocked_disks.rs`).
 pub(crate) const BLOCKED_DISKS: u64 = 22;
 
 impl World {
-    /// Causes a failure, and schedules the next one.
+    /// Injects a random fault and schedules the next one.
     pub(crate) fn fault(&mut self) -> Result<(), String> {
         if self.healed {
             return Ok(());
         }
         let mut next = self.now + self.rng.between(50, 1_200);
-        // A step back needs one leader for 12 seconds.
+        // Leave occasional gaps, since a rollout needs a stable leader for 12 seconds to step back.
         if self.ledger.rollouts.has_incidents && self.rng.per_mille(150) {
             next += 14_000;
         }
         self.at(next, Event::Fault);
-        // This happens more often than other failures, because only several failed calls in a row
-        // have an effect.
+        // Inject these more often than other faults, since only consecutive failures have any
+        // effect.
         if self.kinds & (1 << DEGRADATIONS) != 0 && self.rng.per_mille(250) {
             self.degrade_instances();
         }
@@ -84,7 +85,7 @@ impl World {
         self.network.duplicated = self.rng.between(0, 150);
     }
 
-    /// Cuts a replica off from all others, in one or both directions.
+    /// Partitions a replica from all its peers, in one or both directions.
     fn isolate(&mut self, replica: ReplicaId, both: bool) {
         let until = self.now + self.rng.between(200, 6_000);
         let outward = self.rng.per_mille(500);
@@ -100,7 +101,7 @@ impl World {
         self.counts.partitions += 1;
     }
 
-    /// Cuts a replica off from another replica, an instance or a caller.
+    /// Partitions a replica from one other replica, instance or caller.
     fn partition_pair(&mut self) {
         let replica = Node::Replica(self.rng.replica(self.replicas()));
         let other = match self.rng.between(0, 3) {
@@ -121,7 +122,7 @@ impl World {
         self.counts.partitions += 1;
     }
 
-    /// A replica hands leadership over or shuts down gracefully. Often this is the leader.
+    /// Makes a replica, usually the leader, transfer leadership or shut down gracefully.
     fn stop_gracefully(&mut self, replica: ReplicaId) -> Result<(), String> {
         let leader = (self.current_leader()).filter(|_| self.rng.per_mille(600));
         let replica = leader.unwrap_or(replica);
@@ -136,7 +137,7 @@ impl World {
         self.with_host(replica, crate::host::Host::stop)
     }
 
-    /// Sometimes replaces the process of a caller by a new one without any state.
+    /// Restarts a random caller with empty state, 40% of the time.
     fn restart_caller(&mut self) {
         if self.rng.per_mille(400) {
             let caller = self.rng.index(self.callers.len());
@@ -144,7 +145,7 @@ impl World {
         }
     }
 
-    /// Cuts a caller off from some or all of the instances.
+    /// Partitions a caller from some or all instances.
     fn partition_caller(&mut self) {
         let caller = self.rng.index(self.callers.len());
         let probability = [100, 500, 1_000][self.rng.index(3)];
@@ -158,7 +159,7 @@ impl World {
     }
 
     pub(crate) fn crash_if_up(&mut self, replica: ReplicaId) {
-        // A crash of the leader has the most effect, so it is chosen often.
+        // Favor the leader, whose crash is the most disruptive.
         let leader = self.current_leader().filter(|_| self.rng.per_mille(500));
         let replica = leader.unwrap_or(replica);
         if self.machines[machine_index(replica)].host.is_some() {
@@ -166,7 +167,7 @@ impl World {
         }
     }
 
-    /// The process is killed in the middle of one of its next writes.
+    /// Arranges for the replica to crash partway through an upcoming write.
     fn crash_during_write(&mut self, replica: ReplicaId) {
         let operations = self.rng.between(0, 25);
         let machine = &mut self.machines[machine_index(replica)];
@@ -190,7 +191,6 @@ impl World {
         } else {
             machine.disk.fail_after(operations)
         }
-        // An operator repairs the disk after some time.
         self.at(until, Event::Repaired { replica });
     }
 
@@ -224,8 +224,7 @@ impl World {
         self.reuse_address(number);
     }
 
-    /// Sometimes gives the address of a dead instance to a new process, which registers there for
-    /// the other service.
+    /// Randomly reassigns a dead instance's address to a new instance of the other service.
     fn reuse_address(&mut self, dead: usize) {
         let port = self.fleet[dead].port;
         let was_reused = self
@@ -262,8 +261,9 @@ impl World {
         }
     }
 
-    /// Cuts all instances of a zone off from one or all replicas, often for longer than their TTL.
-    /// The instances stay alive, and register again afterwards.
+    /// Partitions a zone's instances from one or all replicas, often for longer than their TTL.
+    ///
+    /// The instances keep running and re-register once the partition heals.
     fn partition_zone(&mut self, replica: ReplicaId) {
         let zone = ZONES[self.rng.index(ZONES.len())];
         let until = self.now + self.rng.between(1_000, 12_000);
@@ -282,8 +282,9 @@ impl World {
         self.counts.zone_partitions += 1;
     }
 
-    /// Makes one instance, or all instances of a release, fail calls or respond slowly. They stay
-    /// alive and reachable. This may continue after the other failures have ended.
+    /// Injects errors or latency into one instance or a whole release.
+    ///
+    /// The instances remain reachable, and the effect may outlast the fault phase.
     fn degrade_instances(&mut self) {
         let first = self.rng.index(self.fleet.len());
         let all = self.rng.per_mille(150);
@@ -302,8 +303,8 @@ impl World {
         self.counts.degradations += 1;
     }
 
-    /// Called after a replica entered a new term. The replica may crash now. If it voted, another
-    /// candidate may ask for its vote in the same term.
+    /// Randomly crashes a replica that has just entered a new term or, if it voted, starts a
+    /// competing election in that term.
     pub(crate) fn after_vote(&mut self, replica: ReplicaId, voted_for: Option<ReplicaId>) {
         if self.healed {
             return;
@@ -320,9 +321,11 @@ impl World {
         }
     }
 
-    /// The voter crashes and restarts at once. The candidate is cut off, so that no replica learns
-    /// that it won. Another replica is told to start an election now, with a message from the
-    /// leader that it knew. It does so in the same term.
+    /// Tries to make `voter` vote twice in one term.
+    ///
+    /// The voter crashes and restarts immediately, while `candidate` is partitioned so that nobody
+    /// learns it won. A third replica then campaigns for the same term, prompted by a forged
+    /// `MsgTimeoutNow` from its last known leader.
     fn rival(&mut self, voter: ReplicaId, candidate: ReplicaId) {
         let others = self
             .replica_ids()
@@ -346,7 +349,7 @@ impl World {
             ReplicaId::NONE => voter,
             leader => leader,
         };
-        // A replica that waits to join has no term, and gets no message.
+        // A replica that is waiting to join has no term yet and can't be the rival.
         if from == rival || host.replica().term() == 0 {
             return;
         }
@@ -362,10 +365,12 @@ impl World {
         self.at(self.now + wait + 1, event);
     }
 
-    /// Changes a bit on the disk of a stopped replica. Only a minority of a quorum may lose data,
-    /// so this is always the same replica.
+    /// Randomly flips a bit on a stopped replica's disk.
+    ///
+    /// Raft only tolerates data loss on a minority, so only one replica's disk is corrupt at a
+    /// time.
     pub(crate) fn corrupt_disk(&mut self, replica: ReplicaId) {
-        // The effect of a changed bit must not count as the discovery of a planted bug.
+        // Skip runs with a planted bug, where corruption could be mistaken for detecting it.
         let is_wanted = self.setup.planted.is_none() && self.kinds & (1 << BIT_FLIPS) != 0;
         let happens = !self.healed && is_wanted;
         let may = self.flipped.is_none_or(|flipped| flipped == replica) && self.may_lose(replica);
@@ -377,7 +382,7 @@ impl World {
         }
     }
 
-    /// Ends all failures.
+    /// Ends the fault phase, healing the network and disks and restarting crashed replicas.
     pub(crate) fn heal(&mut self) {
         self.healed = true;
         self.network.heal();
@@ -396,7 +401,7 @@ impl World {
     }
 }
 
-/// Changes one bit in a byte that is neither 0 nor unused space of the log.
+/// Flips one bit in written data, skipping zeros and the log's unused space.
 fn flip_bit(disk: &Disk, rng: &mut SimRng) {
     let mut files = disk.files();
     let bytes = files.values_mut().flatten();

@@ -1,4 +1,4 @@
-//! Instances: they register, send keepalives, report their status, leave and die.
+//! Simulated instances, which register, send keepalives, report their status, deregister and crash.
 
 mod machines;
 
@@ -21,11 +21,10 @@ use self::machines::Batch;
 use crate::packet::{Node, Outbox, Reply, Request, Response};
 use crate::rng::SimRng;
 
-/// How long an instance waits for the answer to a registration, in milliseconds.
+/// Timeout for registrations and other proposals, in milliseconds.
 const REGISTER_TIMEOUT: u64 = 2_000;
 
 const PORT_FIRST: usize = 4_000;
-/// The zones of the instances.
 pub(crate) const ZONES: [&str; 3] = ["a", "b", "c"];
 
 /// The state of an instance's process.
@@ -33,21 +32,21 @@ pub(crate) const ZONES: [&str; 3] = ["a", "b", "c"];
 pub(crate) enum Lifecycle {
     NotStarted,
     Alive,
-    /// It deregisters.
+    /// Deregistering.
     Leaving,
-    /// It has left, the registry refused it, or its process died.
+    /// Deregistered, rejected by the registry or crashed.
     Gone,
 }
 
-/// An instance: one process.
+/// An instance process.
 #[derive(Debug)]
 pub(crate) struct Instance {
     number: usize,
-    /// The machine that it runs on: the number of the first instance there.
+    /// Identifies the instance's machine by the number of the first instance on it.
     machine: usize,
-    /// Its own port, or that of an instance that died.
+    /// The listening port, which may be reused from a dead instance.
     pub(crate) port: usize,
-    /// Differs between processes.
+    /// Unique per process.
     pub(crate) process_id: u32,
     pub(crate) service: ServiceName,
     pub(crate) id: InstanceId,
@@ -57,34 +56,33 @@ pub(crate) struct Instance {
     pub(crate) lease: Option<LeaseKey>,
     starting: bool,
     pub(crate) replicas: u64,
-    /// The replica that it uses.
+    /// The replica that the instance currently talks to.
     pub(crate) replica: ReplicaId,
     requests: u64,
-    /// The call that it waits for, and the deadline.
+    /// ID and deadline of the in-flight request.
     waits: Option<(u64, u64)>,
-    /// The other instances that its call registers.
+    /// Colocated instances included in the in-flight registration.
     batch: Batch,
-    /// The newest entry whose outcome a client knew when this instance sent its command.
+    /// The highest log index acknowledged to any client when this instance sent its last command.
     pub(crate) requested_after: u64,
-    /// The revision that it would read from the registry before registering.
+    /// The revision that a real client would read from the registry before registering.
     pub(crate) read_revision: Revision,
     next_renewal: u64,
-    /// Whether connected callers were told about its end.
+    /// Whether connected callers have been notified of the instance's exit.
     pub(crate) is_noticed: bool,
-    /// The capacity that it registers.
     pub(crate) capacity: u32,
     degradation: Degradation,
-    /// The route that it received from a lost registry.
+    /// The route remembered from a lost registry.
     pub(crate) known_route: Option<Box<KnownRoute>>,
 }
 
-/// A problem of an instance that is alive and reachable.
+/// Errors or latency injected into a running, reachable instance.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Degradation {
     pub(crate) until: u64,
-    /// The number of failed calls per thousand.
+    /// Failures per thousand requests.
     pub(crate) failing: u64,
-    /// The longest additional delay of answers, in milliseconds.
+    /// Maximum added latency, in milliseconds.
     pub(crate) slower: u64,
 }
 
@@ -122,12 +120,11 @@ impl Instance {
         }
     }
 
-    /// Gives the instance a problem.
     pub(crate) fn degrade(&mut self, degradation: Degradation) {
         self.degradation = degradation;
     }
 
-    /// How long it takes to answer a call, and whether it fails.
+    /// Returns a request's latency in milliseconds and whether it fails.
     pub(crate) fn serve(&self, now: u64, rng: &mut SimRng) -> (u64, bool) {
         let usual = rng.between(1, 60);
         if now >= self.degradation.until {
@@ -141,38 +138,36 @@ impl Instance {
         Node::Instance(self.number)
     }
 
-    /// The address, as `host:port`. No two live instances have the same.
+    /// Returns the `host:port` address, which is unique among running instances.
     pub(crate) fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Its service and group.
     pub(crate) fn release(&self) -> (ServiceName, GroupName) {
         (self.service.clone(), self.group.clone())
     }
 
-    /// Its zone.
     pub(crate) fn zone(&self) -> &'static str {
         ZONES[self.machine % ZONES.len()]
     }
 
-    /// Whether it is registered and able to serve.
+    /// Returns whether the instance is registered and ready to serve.
     pub(crate) fn is_ready(&self) -> bool {
         self.life == Lifecycle::Alive && self.lease.is_some() && !self.starting
     }
 
-    /// Whether the process has not started yet, or has ended.
+    /// Returns whether the process has exited or has yet to start.
     pub(crate) fn is_dead(&self) -> bool {
         matches!(self.life, Lifecycle::NotStarted | Lifecycle::Gone)
     }
 
-    /// The process dies, and its stream breaks.
+    /// Kills the process, breaking its keepalive stream.
     pub(crate) fn die(&mut self, out: &mut Outbox) {
         self.life = Lifecycle::Gone;
         self.stream_broke(out);
     }
 
-    /// Does what is due.
+    /// Handles any timeout and sends the next request that is due.
     pub(crate) fn wake(&mut self, now: u64, rng: &mut SimRng, out: &mut Outbox) {
         if matches!(self.life, Lifecycle::NotStarted) {
             self.life = Lifecycle::Alive;
@@ -185,7 +180,7 @@ impl Instance {
             if deadline > now {
                 return;
             }
-            // There was no answer, so try another replica.
+            // The request timed out, so fail over to the next replica.
             self.stream_broke(out);
             self.replica = ReplicaId(self.replica.0 % self.replicas + 1);
             self.waits = None;
@@ -222,7 +217,7 @@ impl Instance {
             }
             (Some(lease), _) if self.next_renewal <= now => {
                 let (via, key) = (self.replica, lease.clone());
-                // Without an answer, it asks the next replica well before the TTL is over.
+                // Time out early enough to reach another replica well before the lease expires.
                 let timeout = self.ttl.as_millis() / 6;
                 self.send_request(now + timeout, Request::Renew { via, key }, out);
             }
@@ -230,12 +225,12 @@ impl Instance {
         }
     }
 
-    /// Whether it still waits for the answer to this call.
+    /// Returns whether the instance is still waiting for the response to `call`.
     pub(crate) fn awaits(&self, call: u64) -> bool {
         self.life != Lifecycle::Gone && self.waits.is_some_and(|(waited, _)| waited == call)
     }
 
-    /// Handles the answer that it waits for.
+    /// Handles the response to the in-flight request.
     pub(crate) fn on_response(&mut self, now: u64, response: Response) {
         self.waits = None;
         match response.reply {
@@ -244,7 +239,7 @@ impl Instance {
             Reply::Renewed { .. } => self.next_renewal = now + self.ttl.as_millis() / 3,
             Reply::Decided { result, .. } => self.decided(now, result),
             _ => {
-                // The replica did nothing, or does not know the result. Try another replica.
+                // The request failed or its outcome is unknown, so try the next replica.
                 self.replica = ReplicaId(self.replica.0 % self.replicas + 1);
             }
         }
@@ -258,7 +253,7 @@ impl Instance {
                 self.lease = None;
                 self.life = Lifecycle::Gone;
             }
-            // The lease has ended, so it registers again.
+            // The lease is gone. Clearing it makes the instance re-register.
             _ => self.lease = None,
         }
     }
@@ -273,7 +268,6 @@ impl Instance {
         self.next_renewal = now + self.ttl.as_millis() / 3;
     }
 
-    /// The attributes that it registers.
     fn spec(&self) -> InstanceSpec {
         InstanceSpec {
             id: self.id.clone(),
@@ -295,7 +289,6 @@ impl Instance {
         }
     }
 
-    /// The registration command.
     pub(crate) fn registration(&self, now: u64) -> Register {
         Register {
             service: self.service.clone(),

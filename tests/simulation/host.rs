@@ -58,14 +58,15 @@ mod others;
 mod serving;
 mod store;
 
-/// Ticks without a leader after which an election may begin.
+/// Minimum election timeout, in ticks.
 const ELECTION_TICKS: usize = 10;
-/// The time without a leader after which a replica reports that it is cut off, in milliseconds.
+/// How long a replica can be leaderless before marking its views as possibly stale, in
+/// milliseconds.
 const CUT_OFF_AFTER: u64 = 2_000;
-/// The size of log segments. They are small, so that there are many.
+/// Log segment size, kept small to exercise rotation.
 const SEGMENT_BYTES: usize = 8 << 10;
 
-/// The settings of all replicas of a run.
+/// Settings shared by every replica in a run.
 #[derive(Debug, Clone)]
 pub(crate) struct Setup {
     pub(crate) seed: u64,
@@ -76,10 +77,10 @@ pub(crate) struct Setup {
     pub(crate) planted: Option<PlantedBug>,
 }
 
-/// The result of one round in which something was applied.
+/// The result of a Raft round that applied entries or restored a snapshot.
 #[derive(Debug)]
 pub(crate) struct AppliedRound {
-    /// The index of the snapshot that was restored first, if there was one.
+    /// Index of the snapshot restored before `entries`, if any.
     pub(crate) restored_at: Option<u64>,
     pub(crate) entries: Vec<Entry>,
     /// The registry after the round. Cloning it only copies pointers.
@@ -87,30 +88,30 @@ pub(crate) struct AppliedRound {
     pub(crate) members: Arc<Members>,
 }
 
-/// What a process did since this was last collected.
+/// A replica's output since the world last collected it.
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
     pub(crate) out: Outbox,
-    /// Messages on watch streams. `None`: the replica ends the stream.
+    /// Outgoing watch messages by stream ID. `None` closes the stream.
     pub(crate) flows: Vec<(u64, Option<WatchResponse>)>,
     pub(crate) rounds: Vec<AppliedRound>,
-    /// The candidate that it voted for.
+    /// The candidate that the replica granted its vote to.
     pub(crate) voted_for: Option<ReplicaId>,
     /// Leases whose expiry was proposed, and the encoded command.
     pub(crate) proposed_expiries: Vec<(Vec<LeaseKey>, Bytes)>,
-    /// The moves of rollouts that it decided.
+    /// Rollout moves that have been decided but not yet proposed.
     pub(crate) moves: Vec<DecidedMove>,
 }
 
-/// What a process starts with: its replica and its disk.
+/// The identity and disk that a replica process starts with.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StartParams<'a> {
     pub(crate) id: ReplicaId,
-    /// The number of the process. It grows with each start of the replica.
+    /// Process generation, which increases with every restart.
     pub(crate) life: u64,
     pub(crate) disk: &'a Disk,
     pub(crate) disk_id: u64,
-    /// Whether the replica founds the cluster if the disk is empty. Otherwise it waits to join.
+    /// Whether a replica with an empty disk bootstraps the cluster rather than waiting to join.
     pub(crate) is_initial_member: bool,
 }
 
@@ -134,22 +135,23 @@ pub(crate) struct DurableState {
 }
 
 impl DurableState {
-    /// Whether a part of this state is missing in the state that was found after a restart. Without
-    /// a new snapshot, a log only grows, or entries of a later term replace others.
+    /// Returns whether any of this state is missing from `found`, the state loaded after a restart.
+    ///
+    /// Unless there's a new snapshot, the last entry's `(term, index)` must never decrease.
     pub(crate) fn is_missing_in(&self, found: &Self) -> bool {
         let has_grown = found.last >= self.last || found.snapshot != self.snapshot;
         found.term < self.term || !has_grown
     }
 }
 
-/// A running process.
+/// A running replica process.
 pub(crate) struct Host {
     setup: Setup,
-    /// Its role after the last round.
+    /// The Raft role as of the last round.
     role: Role,
     leader_id: ReplicaId,
     is_caught_up: bool,
-    /// Whether its disk has failed, and it waits until the disk works again.
+    /// Whether the replica is waiting for a failed disk to recover.
     pub(crate) is_halted: bool,
     pub(crate) now: u64,
     started: u64,
@@ -167,24 +169,24 @@ pub(crate) struct Host {
     ack_collections: BTreeMap<u64, AckCollection>,
     last_id: u64,
     leaderless_since: Option<u64>,
-    /// The inputs of Raft that wait, while the disk blocks.
+    /// Raft inputs queued during a disk stall, or `None` if the disk isn't stalled.
     blocked_inputs: Option<Vec<Input>>,
     serving_check: ServingCheck,
-    /// When it next asks whether it was removed. `removal` has the answers.
+    /// When to next ask peers whether this replica was removed. `removal` collects their responses.
     next_removal_check: u64,
     removal: RemovalConfirmations,
     unknown_senders: UnknownSenders,
     snapshot_task: Option<SnapshotTaskDone>,
-    /// Whether this process founded the registry, without data.
+    /// Whether this process bootstrapped the cluster from an empty disk.
     has_bootstrapped: bool,
     cut_off: bool,
-    /// Whether it was told to shut down gracefully.
+    /// Whether a graceful shutdown is in progress.
     pub(crate) stopping: bool,
     pub(crate) done: Effects,
 }
 
 impl Host {
-    /// Starts a process with the data on the disk. The error is the text that an operator reads.
+    /// Starts a replica from its disk. On failure, returns the message an operator would see.
     pub(crate) fn start(setup: &Setup, params: StartParams<'_>, now: u64) -> Result<Self, String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let StartParams {
@@ -217,7 +219,7 @@ impl Host {
         let views = Arc::clone(&observer.views);
         let mut store = SimulatedStore::new(storage, disk.clone(), setup.planted, views);
         let saved = store.load().map_err(|e| text(&e))?;
-        let saved = saved.ok_or("nothing was founded")?;
+        let saved = saved.ok_or("storage was not bootstrapped")?;
         let incarnation = id.0 * 1_000_000 + life;
         let config = ReplicaConfig {
             election_ticks: ELECTION_TICKS,
@@ -252,7 +254,7 @@ impl Host {
             wake_flag,
             pending: Vec::new(),
             ack_collections: BTreeMap::new(),
-            // Ids are unique to this process, so that it ignores answers to an earlier one.
+            // Keep IDs unique across restarts, so that responses to a previous process are ignored.
             last_id: incarnation * 1_000_000,
             leaderless_since: Some(now),
             blocked_inputs: None,
@@ -274,7 +276,7 @@ impl Host {
         self.engine.replica()
     }
 
-    pub(crate) fn kept(&mut self) -> DurableState {
+    pub(crate) fn durable_state(&mut self) -> DurableState {
         DurableState {
             term: self.replica().term(),
             snapshot: self.replica().snapshot_index(),
@@ -294,19 +296,19 @@ impl Host {
         self.role == Role::Leader
     }
 
-    /// Whether it was told to stop and has nothing left to do.
+    /// Returns whether graceful shutdown has completed.
     pub(crate) fn has_stopped(&self) -> bool {
         self.engine.is_done()
     }
 
-    /// Finishes the work that was left before the start.
+    /// Runs an initial round to process work left over from before the restart.
     pub(crate) fn resume(&mut self) -> Result<(), FatalError> {
         self.round(Vec::new(), 0)
     }
 
-    /// One tick of Raft's time.
+    /// Advances Raft's clock by one tick.
     pub(crate) fn tick(&mut self) -> Result<(), FatalError> {
-        // In production, another thread does this work on a snapshot. It is done by now.
+        // Production runs snapshot tasks on another thread. Here they complete on the next tick.
         let done = self.snapshot_task.take().map(Input::Snapshot);
         self.round(done.into_iter().collect(), 1)?;
         self.detect_partition();
@@ -315,20 +317,20 @@ impl Host {
         Ok(())
     }
 
-    /// Hands leadership over if it is the leader, and continues to run.
+    /// Transfers leadership, if held, without shutting down.
     pub(crate) fn hand_over(&mut self) -> Result<(), FatalError> {
         let (reply, _answer) = channel();
         self.round(vec![Input::TransferLeadership(None, reply)], 0)
     }
 
-    /// Shuts down gracefully: hands leadership over, and tells the callers on its streams.
+    /// Starts a graceful shutdown, transferring leadership and notifying connected callers.
     pub(crate) fn stop(&mut self) -> Result<(), FatalError> {
         self.stopping = true;
         self.send_going_away();
         self.round(vec![Input::Stop], 0)
     }
 
-    /// Looks for expired leases after `elapsed` of real time.
+    /// Advances lease time by `elapsed` and proposes any resulting expirations.
     pub(crate) fn check_leases(&mut self, elapsed: Duration) -> Result<(), FatalError> {
         if self.serving() != Serving::Yes {
             self.observer.lessor().inner.on_not_serving();

@@ -1,9 +1,7 @@
-//! The reference for all checks: the entry that was applied at each index, and the resulting
-//! registry.
+//! The ground truth for all checks: the entry applied at each index and the resulting state.
 //!
-//! The first replica that applies an index records the entry. All other replicas must apply the
-//! same. The ledger applies each entry once to a registry of its own, and checks the rules after
-//! each step.
+//! The first replica to apply an index records its entry, and every other replica must match it.
+//! The ledger also applies each entry to its own registry, checking invariants after every step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,35 +37,35 @@ struct RecordedEntry {
     context: Bytes,
 }
 
-/// The keepalives that leaders have received. They show whether an expiry is correct.
+/// Keepalives received by leaders, used to detect premature lease expirations.
 #[derive(Debug, Default)]
 pub(crate) struct KeepaliveLog {
-    /// When keepalives reached the socket of the current leader.
+    /// When each lease's keepalives reached the current leader's socket.
     renewals: BTreeMap<LeaseKey, KeepaliveTimes>,
-    /// Wrongly proposed expiries, by encoded command.
+    /// Premature expirations, keyed by the encoded command that proposed them.
     wrongful_expiries: BTreeMap<Bytes, Vec<(LeaseKey, String)>>,
 }
 
-/// The keepalives of one lease.
+/// Keepalive arrival times for one lease.
 #[derive(Clone, Copy, Debug)]
 struct KeepaliveTimes {
-    /// When the last keepalive arrived that was in time.
+    /// The last keepalive that arrived within the TTL.
     in_time: u64,
-    /// When the first keepalive arrived after the lease was over.
+    /// The first keepalive that arrived after the TTL had elapsed.
     late: Option<u64>,
 }
 
-/// The longest time that a working leader leaves a keepalive unread, in milliseconds. A keepalive
-/// that arrives after the end of its lease can be too late if it is not read at once.
+/// The longest that a healthy leader leaves a keepalive unread. A keepalive that arrives after the
+/// TTL isn't guaranteed to save the lease until this much time has passed.
 const UNREAD_MAX_MS: u64 = 1_000;
 
-/// How long a lease lasts by the fastest clock, in milliseconds.
+/// Returns how long a lease lasts on the fastest possible clock, in milliseconds.
 fn lease_duration(ttl: Ttl) -> u64 {
     ttl.as_millis() * 1_000 / (1_000 + crate::world::DRIFT_MAX)
 }
 
 impl KeepaliveLog {
-    /// Records a keepalive that reached the socket of the current leader.
+    /// Records that a keepalive reached the current leader's socket.
     pub(crate) fn renewed(&mut self, now: u64, key: &LeaseKey, ledger: &Ledger) {
         let service = ledger.registry.service(&key.service);
         let ttl = service
@@ -79,7 +77,7 @@ impl KeepaliveLog {
             late: None,
         };
         let reached = self.renewals.entry(key.clone()).or_insert(since_granted);
-        // The leader has read the late keepalive by now. It counts from its own arrival.
+        // By now the leader must have read the late keepalive, so restart the TTL from its arrival.
         if let Some(late) = reached.late.take_if(|late| *late + UNREAD_MAX_MS < now) {
             reached.in_time = late;
         }
@@ -90,9 +88,10 @@ impl KeepaliveLog {
         }
     }
 
-    /// Records that a leader proposes to expire these leases now. This is wrong if the current
-    /// leader received a keepalive within the TTL, as the fastest clock counts it, less two steps
-    /// of the lease clock.
+    /// Records a proposal to expire `keys`, flagging any premature expirations.
+    ///
+    /// An expiration is premature if the leader received a keepalive within the TTL, allowing for
+    /// maximum clock drift and two lease clock steps.
     pub(crate) fn expiry_proposed(
         &mut self,
         now: u64,
@@ -127,13 +126,13 @@ pub(crate) struct Ledger {
     results: BTreeMap<u64, Result<Outcome, Rejection>>,
     /// The registry after each index. The copies share their memory.
     states: BTreeMap<u64, Registry>,
-    /// The members after each index at which a replica ended a round.
+    /// The membership at each index where a replica finished a round.
     members: BTreeMap<u64, Arc<Members>>,
-    /// All views of the run, by service and first revision. `None`: the service had ended.
+    /// Every view in the run, by service and revision. `None` marks the service's removal.
     views: BTreeMap<(ServiceName, u64), Option<RecordedView>>,
     /// The leader of each term.
     leaders: BTreeMap<u64, ReplicaId>,
-    /// The current time. `times` has the time at which each entry was first applied.
+    /// The current time, recorded in `times` when an entry is first applied.
     pub(crate) now: u64,
     times: BTreeMap<u64, u64>,
     /// The newest entry whose outcome was sent to a client.
@@ -146,12 +145,12 @@ pub(crate) struct Ledger {
     pub(crate) is_scripted: bool,
 }
 
-/// A view, and what callers use to compare it.
+/// A view with the hashes that callers verify.
 #[derive(Debug)]
 struct RecordedView {
     view: ServiceView,
     checksum: u64,
-    /// Computed from the whole view.
+    /// Computed from the full view rather than incrementally.
     digest: u64,
 }
 
@@ -191,16 +190,16 @@ impl Ledger {
         ledger
     }
 
-    /// Records the leader of a term. Fails if another replica leads in the same term.
+    /// Records a term's leader, failing if the term already has a different one.
     pub(crate) fn record_leader(&mut self, term: u64, replica: ReplicaId) -> Result<(), String> {
         let first = *self.leaders.entry(term).or_insert(replica);
         if first != replica {
-            return Err(format!("{first} and {replica} both lead in term {term}"));
+            return Err(format!("replicas {first} and {replica} are both leaders in term {term}"));
         }
         Ok(())
     }
 
-    /// The registry after the last index that any replica applied.
+    /// Returns the registry at the highest index applied by any replica.
     pub(crate) fn registry(&self) -> &Registry {
         &self.registry
     }
@@ -215,7 +214,7 @@ impl Ledger {
         let mut at = None;
         if let Some(restored) = round.restored_at {
             if !self.states.contains_key(&restored) {
-                return Err(format!("a snapshot of {restored}, which nobody applied"));
+                return Err(format!("restored a snapshot at unapplied index {restored}"));
             }
             at = Some(restored);
         }
@@ -228,19 +227,19 @@ impl Ledger {
         }
         let applied = round.registry.applied().index;
         if at != Some(applied) {
-            return Err(format!("applied {applied} without entry {at:?}"));
+            return Err(format!("applied index is {applied}, but the last entry was {at:?}"));
         }
         if self.states.get(&applied) != Some(&round.registry) {
-            return Err(format!("replicas differ in their state at {applied}"));
+            return Err(format!("replica state diverged at index {applied}"));
         }
         let members = (self.members.entry(applied)).or_insert_with(|| Arc::clone(&round.members));
         if *members != round.members {
-            return Err(format!("replicas differ in who is a member at {applied}"));
+            return Err(format!("membership diverged at index {applied}"));
         }
         Ok(())
     }
 
-    /// The members after the last index at which a replica ended a round.
+    /// Returns the latest recorded membership.
     pub(crate) fn members(&self) -> Arc<Members> {
         let newest = self.members.last_key_value();
         newest
@@ -248,14 +247,15 @@ impl Ledger {
             .unwrap_or_default()
     }
 
-    /// The registry just before the first entry after `index` that applied this encoded command.
+    /// Finds the first occurrence of `command` after `index`, and returns the registry just before
+    /// it.
     pub(crate) fn state_before(&self, command: &Bytes, index: u64) -> Option<&Registry> {
         let mut later = self.results.range(index + 1..).map(|(index, _)| *index);
         let found = later.find(|index| self.entries[index].data == *command)?;
         self.states.get(&(found - 1))
     }
 
-    /// Whether the entry at this index changed the members.
+    /// Returns whether the entry at `index` was a membership change.
     pub(crate) fn changed_members(&self, index: u64) -> bool {
         (self.entries.get(&index)).is_some_and(|recorded| recorded.changes_members)
     }
@@ -271,7 +271,7 @@ impl Ledger {
             return Ok(());
         }
         Err(format!(
-            "what was acknowledged at {index} is not what was applied"
+            "the acknowledged result at index {index} differs from the applied one"
         ))
     }
 
@@ -289,7 +289,7 @@ impl Ledger {
         if checksum == Some(trimtab_proto::checksum(bytes)) {
             return Ok(());
         }
-        Err(format!("a view of {service} at {revision} that never was"))
+        Err(format!("view of {service} at {revision} doesn't match the log"))
     }
 
     /// Checks the revision and the digest of a delta that a caller received.
@@ -308,19 +308,19 @@ impl Ledger {
             return Ok(());
         }
         Err(format!(
-            "a delta of {service} to {revision}, which never was so"
+            "delta of {service} to {revision} doesn't match the log"
         ))
     }
 
-    /// Checks a message to a caller that a service did not exist at this revision.
+    /// Checks that a service reported as absent really didn't exist at `revision`.
     pub(crate) fn check_absent(&self, service: &ServiceName, revision: u64) -> Result<(), String> {
         if self.view_at(service, revision).is_none() {
             return Ok(());
         }
-        Err(format!("{service} was said to be absent at {revision}"))
+        Err(format!("{service} was wrongly reported absent at {revision}"))
     }
 
-    /// The view of a service at a revision.
+    /// Returns a service's view as of `revision`.
     pub(crate) fn view_at(&self, service: &ServiceName, revision: u64) -> Option<&ServiceView> {
         if revision >= lost_registry::FIRST {
             return self.former.as_ref()?.view(service);
@@ -334,7 +334,7 @@ impl Ledger {
             .map(|shown| &shown.view)
     }
 
-    /// The revision and the digest of the newest view of a service.
+    /// Returns the revision and digest of a service's latest view.
     pub(crate) fn newest(&self, service: &ServiceName) -> Option<(u64, u64)> {
         let until = (service.clone(), u64::MAX);
         let (found, view) = self.views.range(..=until).next_back()?;
@@ -343,9 +343,11 @@ impl Ledger {
         Some((found.1, shown.digest))
     }
 
-    /// Whether callers may still call an instance that the registry has removed. They keep it for a
-    /// minute as a last resort, unless it was removed because another process had registered its
-    /// address.
+    /// Returns whether callers may still send requests to an instance that the registry has
+    /// removed.
+    ///
+    /// Callers retain removed instances for a minute as a last resort, unless the service's view
+    /// has reported address reuse at or after the removal.
     pub(crate) fn may_be_retained(&self, service: &ServiceName, instance: &InstanceId) -> bool {
         let all = (service.clone(), 0)..=(service.clone(), u64::MAX);
         let newest_first = self.views.range(all).rev();
@@ -357,7 +359,7 @@ impl Ledger {
         without.last().is_some_and(|(removed, _)| removed > reused)
     }
 
-    /// The revisions of all newest views.
+    /// Returns each service's latest view revision.
     pub(crate) fn newest_revisions(&self) -> BTreeMap<ServiceName, u64> {
         let services = self.registry.services();
         services
@@ -433,7 +435,7 @@ impl Ledger {
         }
     }
 
-    /// Checks that no instance is removed whose keepalives the leader received in time.
+    /// Checks that no instance expires while its keepalives are reaching the leader in time.
     fn check_live_instances(
         &mut self,
         data: &Bytes,
@@ -451,7 +453,7 @@ impl Ledger {
                 let wronged =
                     wrongful_expiries.and_then(|all| all.iter().find(|(of, _)| of == key));
                 if let Some((_, reason)) = wronged {
-                    return Err(format!("a living instance was removed: {reason}"));
+                    return Err(format!("a live instance was removed: {reason}"));
                 }
             }
         }

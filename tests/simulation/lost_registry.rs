@@ -1,8 +1,8 @@
-//! The registry that was lost before a run began: what callers and instances still know of it.
+//! Recovery from total registry data loss.
 //!
-//! In some runs, the replicas are a new cluster without data that replaces a lost registry. All
-//! instances register again at about the same time, so an instance of a dark group may be the
-//! first. Callers start with the views of the lost registry.
+//! In some runs, the replicas form an empty cluster that replaces a lost registry. Callers start
+//! with the lost registry's views, and all instances re-register at about the same time, so a dark
+//! group may register first.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,26 +21,24 @@ use crate::callers::CallerAction;
 use crate::fleet::Instance;
 use crate::world::{SERVICES, World};
 
-/// The cluster id of the lost registry.
+/// The lost registry's cluster ID.
 pub(crate) const CLUSTER: u64 = 7;
-/// The first revision of the lost registry, far above all revisions of a run.
+/// The lost registry's first revision, far higher than any that a run reaches.
 pub(crate) const FIRST: u64 = 1 << 40;
 
-/// Returns a revision of the run's own registry as it is, and 0 for a revision of the lost
-/// registry.
+/// Maps the lost registry's revisions to 0, leaving others unchanged.
 pub(crate) fn own(revision: u64) -> u64 {
     if revision < FIRST { revision } else { 0 }
 }
 
-/// The last views of the lost registry.
+/// The lost registry's final views.
 #[derive(Debug, Default)]
 pub(crate) struct LostRegistry {
     views: BTreeMap<ServiceName, ServiceView>,
 }
 
 impl LostRegistry {
-    /// Creates the lost registry, in which all instances had registered, one release after the
-    /// other.
+    /// Builds the lost registry by registering the whole fleet in release order.
     pub(crate) fn new(fleet: &[Instance]) -> Self {
         let mut registry = Registry::new();
         for (number, instance) in fleet.iter().enumerate() {
@@ -83,7 +81,7 @@ impl LostRegistry {
         }))
     }
 
-    /// The messages that a replica of the lost registry sent to a caller.
+    /// Returns the watch messages that a caller would have received from the lost registry.
     fn responses(&self) -> impl Iterator<Item = WatchResponse> + '_ {
         let welcome = Kind::Welcome(Welcome {
             cluster_id: CLUSTER,
@@ -110,7 +108,7 @@ impl World {
         for response in former.responses() {
             let result =
                 (caller.core).on_response(Duration::ZERO, response, caller.rng.generator());
-            result.expect("it stays");
+            result.expect("the stream should stay open");
         }
         caller
             .core
@@ -133,7 +131,7 @@ impl World {
             if had.is_some() && has != had {
                 let name = service.name();
                 return Err(format!(
-                    "{name} had {had:?} before the loss, and has {has:?}"
+                    "{name} had weights {had:?} before the data loss, but recovered {has:?}"
                 ));
             }
         }

@@ -1,4 +1,4 @@
-//! The machines of the replicas. Their processes start, pause, crash and restart.
+//! Replica machines, whose disks persist while their processes start, pause, crash and restart.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,45 +14,43 @@ use crate::planted::PlantedBug;
 use crate::rng::SimRng;
 use crate::world::{DRIFT_MAX, Event, World};
 
-/// The time between two checks of leases in milliseconds, as in production.
+/// Lease check interval in milliseconds, matching production.
 const LEASE_CHECK_INTERVAL: u64 = 100;
-/// The length of a Raft tick in milliseconds, as in production.
+/// Raft tick interval in milliseconds, matching production.
 const TICK: u64 = 50;
-/// The maximum number of ticks that run after a pause, as in production.
+/// Maximum number of missed ticks to run after a pause, matching production.
 const CATCH_UP_TICKS_MAX: u64 = 2;
 
-/// The machine of a replica, whether or not its process runs.
+/// A replica's machine, which exists even while its process is down.
 pub(crate) struct ReplicaMachine {
     pub(crate) id: ReplicaId,
     pub(crate) disk: Disk,
-    /// The id by which the other replicas know the disk.
+    /// Identifies the disk to other replicas.
     pub(crate) disk_id: u64,
-    /// Whether the replica is a founder and still has its first disk.
+    /// Whether the replica is an initial member that still has its original disk.
     is_initial_member: bool,
     pub(crate) life: u64,
     pub(crate) host: Option<Host>,
     pub(crate) paused_until: u64,
     pub(crate) inbox: Vec<Event>,
-    /// The speed of its clock, in parts per thousand. 1,000 is exact.
+    /// Clock speed in parts per thousand, where 1,000 means no drift.
     rate: u64,
     leases_checked_at: u64,
     /// The disk may fail until this time.
     pub(crate) bad_until: u64,
     pub(crate) is_halted: bool,
-    /// Whether one of the next writes will fail, as if the process was killed in it.
+    /// Whether the process is set to crash during an upcoming write.
     pub(crate) crashes_during_write: bool,
     pub(crate) slow_until: u64,
     pub(crate) blocked_until: u64,
-    /// The consecutive ticks in which its callers should have used another replica.
+    /// Consecutive ticks for which the replica has kept callers that it should have shed.
     pub(crate) ticks_with_callers: u64,
     syncs: u64,
-    /// The state after the last successful round. It was synced, and the messages of that round
-    /// relied on it.
+    /// The durable state after the last successful round, which that round's messages relied on.
     synced: DurableState,
-    /// The revisions of the newest views when its process started. The process must not serve older
-    /// ones.
+    /// Each service's latest revision when the process started. It must never serve an older view.
     pub(crate) newest_at_start: BTreeMap<ServiceName, u64>,
-    /// Whether the machine has no process, and starts none until an operator acts.
+    /// Whether the replica stays down until the operator intervenes.
     pub(crate) is_out_of_service: bool,
 }
 
@@ -82,7 +80,7 @@ impl ReplicaMachine {
         }
     }
 
-    /// Replaces the disk by an empty one. All data on the old disk is lost.
+    /// Swaps in an empty disk, discarding all data.
     pub(crate) fn change_disk(&mut self, disk_id: u64) {
         self.disk = Disk::default();
         self.disk_id = disk_id;
@@ -108,7 +106,7 @@ impl World {
         Ok(())
     }
 
-    /// Ends a process that was told to stop, when it has nothing left to do.
+    /// Terminates a process once its graceful shutdown completes, and schedules a restart.
     fn end_if_stopped(&mut self, replica: ReplicaId) {
         let machine = &mut self.machines[machine_index(replica)];
         let has_stopped =
@@ -116,7 +114,7 @@ impl World {
         if !has_stopped {
             return;
         }
-        // Close the storage before the power is cut. A crash does it the other way round.
+        // Unlike in a crash, storage is closed before the power is cut.
         machine.host = None;
         machine.life += 1;
         machine.inbox.clear();
@@ -159,7 +157,7 @@ impl World {
             return Ok(());
         }
         let mut waiting = std::mem::take(&mut machine.inbox);
-        // Timers that were due during the pause run before or after the messages that arrived.
+        // Randomize whether overdue timers fire before or after the queued messages.
         let mut ticks = 0;
         let timers_first = self.rng.per_mille(500);
         waiting.sort_by_key(|event| {
@@ -201,7 +199,7 @@ impl World {
         match Host::start(&self.setup, params, now) {
             Ok(mut host) => {
                 let life = machine.life;
-                let found = host.kept();
+                let found = host.durable_state();
                 if machine.synced.is_missing_in(&found) && self.setup.planted.is_none() {
                     return self.on_lost_entries(replica, found);
                 }
@@ -229,7 +227,7 @@ impl World {
                 self.take_out_of_service(replica);
                 Ok(())
             }
-            Err(reason) => Err(format!("replica {replica} cannot start: {reason}")),
+            Err(reason) => Err(format!("replica {replica} failed to start: {reason}")),
         }
     }
 
@@ -253,7 +251,7 @@ impl World {
         let leader_term = host.is_leader().then(|| host.replica().term());
         let contradicted_by = host.replica().contradicted_by();
         self.machines[at].host = Some(host);
-        // A planted bug must be found by its effects, and not by this alarm.
+        // Ignore this alarm for planted bugs, which the simulation's own checks must catch.
         if let (Some(leader), None) = (contradicted_by, self.setup.planted) {
             return Err(format!(
                 "replica {replica} reports that replica {leader} contradicts its log"
@@ -299,7 +297,7 @@ impl World {
                 let was_halted = std::mem::replace(&mut machine.is_halted, host.is_halted);
                 self.counts.disk_errors += u64::from(host.is_halted && !was_halted);
                 if !host.is_halted {
-                    machine.synced = host.kept();
+                    machine.synced = host.durable_state();
                 }
             }
             if took_term {
@@ -318,7 +316,7 @@ impl World {
             return Ok(());
         }
         let is_removed = matches!(error, FatalError::Removed { .. });
-        // A planted bug must be found by its effects, and not by this error.
+        // Tolerate this error for the planted bug, which the simulation's own checks must catch.
         let is_planted = self.setup.planted == Some(PlantedBug::DisksUnchecked)
             && matches!(error, FatalError::LostEntries { .. });
         if (is_removed || is_planted) && self.is_removed(replica) {
@@ -329,8 +327,8 @@ impl World {
         Err(format!("replica {replica} stopped: {error}"))
     }
 
-    /// Simulates a slow disk. Messages that waited for the sync are sent late, and the replica is
-    /// paused until then.
+    /// Pauses a replica that has just synced to a slow disk, and returns the delay for its outgoing
+    /// messages.
     fn slow_sync(&mut self, at: usize) -> u64 {
         let machine = &mut self.machines[at];
         let syncs = machine.disk.syncs();
@@ -343,7 +341,7 @@ impl World {
         delay
     }
 
-    /// Pauses a process. Messages to it wait.
+    /// Pauses a process for `length` milliseconds, queuing its incoming messages.
     pub(crate) fn pause(&mut self, replica: ReplicaId, length: u64) {
         let until = self.now + length;
         let machine = &mut self.machines[machine_index(replica)];
@@ -356,8 +354,9 @@ impl World {
         }
     }
 
-    /// A replica that lost synced entries. After a flipped bit this is allowed and counted:
-    /// docs/internals/guarantees.md names this limit under "What is not guaranteed".
+    /// Handles a replica that lost synced entries, which is only tolerated after a bit flip.
+    ///
+    /// See "What is not guaranteed" in docs/internals/guarantees.md.
     fn on_lost_entries(&mut self, replica: ReplicaId, found: DurableState) -> Result<(), String> {
         if self.flipped == Some(replica) {
             self.counts.truncated_logs += 1;
@@ -366,17 +365,17 @@ impl World {
         }
         let had = self.machines[machine_index(replica)].synced;
         Err(format!(
-            "replica {replica} had {had:?}, came back with {found:?}"
+            "replica {replica} synced {had:?} but restarted with {found:?}"
         ))
     }
 
-    /// A replica found its data damaged. It stays stopped until an operator acts.
+    /// Takes a replica with corrupt data out of service.
     fn on_corruption(&mut self, replica: ReplicaId) {
         self.counts.corruption_exits += 1;
         self.take_out_of_service(replica);
     }
 
-    /// Stops a process for good.
+    /// Stops a process without scheduling a restart.
     pub(crate) fn take_out_of_service(&mut self, replica: ReplicaId) {
         let machine = &mut self.machines[machine_index(replica)];
         machine.host = None;
@@ -386,7 +385,7 @@ impl World {
         self.end_streams_of(replica);
     }
 
-    /// Kills a process. Data that its disk had not synced may be lost.
+    /// Kills a process, possibly losing unsynced data, and restarts it after a random delay.
     pub(crate) fn crash(&mut self, replica: ReplicaId) {
         let wait = if self.healed {
             10
@@ -396,8 +395,9 @@ impl World {
         self.crash_for(replica, wait);
     }
 
-    /// Tells other replicas that a process has ended, as its machine does when they connect. Some
-    /// are not told, and some are told late, when a new process may already run.
+    /// Notifies peers that a replica has exited, as a refused connection would.
+    ///
+    /// Some notifications are dropped, and others may arrive after the replica has restarted.
     fn notify_peers_of_exit(&mut self, replica: ReplicaId) {
         for other in self.replica_ids().filter(|id| *id != replica) {
             let (here, there) = (Node::Replica(other), Node::Replica(replica));
@@ -434,14 +434,13 @@ impl World {
     }
 }
 
-/// Simulates a power failure. The disk keeps all, some or none of the writes that were not synced,
-/// in any order.
+/// Simulates a power failure, after which an arbitrary subset of unsynced writes survives.
 fn cut_power(disk: &Disk, rng: &mut SimRng) {
     let kept = [0, 1_000, 200, 900][rng.index(4)];
     disk.crash(|| rng.per_mille(kept));
 }
 
-/// The position of a replica's machine in [`World::machines`].
+/// Returns a replica's index in [`World::machines`].
 pub(crate) fn machine_index(replica: ReplicaId) -> usize {
     replica.0 as usize - 1
 }

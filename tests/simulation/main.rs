@@ -1,15 +1,18 @@
-//! Simulates a registry from one seed: production replicas on a virtual clock, with a network and
-//! disks that fail. All checks run at every step.
+//! Deterministic simulation of a cluster, running production code on a virtual clock with a faulty
+//! network and disks.
 //!
-//! docs/internals/simulation.md describes what is simulated and checked. `TRIMTAB_SIM_SEED=K`
-//! replays seed K. `TRIMTAB_SIM_SEEDS=N` runs N seeds, and `TRIMTAB_SIM_FIRST=K` sets the first of
-//! them. `TRIMTAB_SIM_PLANTED=NAME` limits `how_often_planted_bugs_are_found` to one bug.
+//! `world` owns the event queue, `faults` injects failures, and `ledger` records the ground truth
+//! that every step is checked against. See docs/internals/simulation.md for details.
+//!
+//! - `TRIMTAB_SIM_SEED=K` replays seed K.
+//! - `TRIMTAB_SIM_SEEDS=N` runs N seeds, starting at `TRIMTAB_SIM_FIRST`.
+//! - `TRIMTAB_SIM_PLANTED=NAME` limits `how_often_planted_bugs_are_found` to one bug.
 
 #![allow(
     clippy::expect_used,
     clippy::panic,
     clippy::print_stdout,
-    reason = "a test fails by panicking, and so does what sets it up"
+    reason = "tests and their helpers fail by panicking"
 )]
 #![cfg_attr(
     not(feature = "full"),
@@ -62,11 +65,11 @@ use trimtab_tests::{checker, history};
 use crate::counts::Counts;
 use crate::planted::PlantedBug;
 
-/// The number of seeds if `TRIMTAB_SIM_SEEDS` is not set. They take seconds, not minutes.
+/// Default for `TRIMTAB_SIM_SEEDS`, small enough to finish in seconds.
 const SEEDS_DEFAULT: u64 = 50;
-/// The number of seeds that run before their failures are printed.
+/// Number of seeds to run between printing failures.
 const SEED_BATCH_SIZE: usize = 50;
-/// The start of the error of a seed that panicked.
+/// Error prefix for a run that panicked.
 const PANICKED: &str = "panicked";
 
 fn setting(name: &str) -> Option<u64> {
@@ -75,13 +78,12 @@ fn setting(name: &str) -> Option<u64> {
     Some(number.unwrap_or_else(|_| panic!("{name} is {value:?}, not a number")))
 }
 
-/// Runs one seed, with the failures that the planted bug needs.
+/// Runs one seed, enabling any faults needed to expose the planted bug.
 fn run_seed(seed: u64, planted: Option<PlantedBug>) -> Result<Counts, String> {
     run_seed_targeting(seed, planted, planted)
 }
 
-/// Runs one seed, with the failures that `target_bug` needs. A panic in the production code counts as a
-/// failed check.
+/// Runs one seed with the faults needed to expose `target_bug`, converting panics to errors.
 fn run_seed_targeting(
     seed: u64,
     target_bug: Option<PlantedBug>,
@@ -96,7 +98,7 @@ fn run_seed_targeting(
 }
 
 #[test]
-fn promises_hold_whatever_fails() {
+fn invariants_hold_under_random_faults() {
     let replayed = setting("TRIMTAB_SIM_SEED");
     let count = replayed.map_or(setting("TRIMTAB_SIM_SEEDS").unwrap_or(SEEDS_DEFAULT), |_| 1);
     let first = replayed.unwrap_or_else(|| setting("TRIMTAB_SIM_FIRST").unwrap_or(1));
@@ -104,7 +106,8 @@ fn promises_hold_whatever_fails() {
     let mut total = Counts::default();
     let mut failed = 0;
     let seeds: Vec<u64> = (first..first + count).collect();
-    // Print the failures of a long run early. libtest captures only the output of this thread.
+    // Run in batches so that failures are printed early and from this thread, the only one whose
+    // output libtest captures.
     for seeds in seeds.chunks(SEED_BATCH_SIZE) {
         let result = seeds.par_iter().map(|seed| (seed, run_seed(*seed, None)));
         for (seed, result) in result.collect::<Vec<_>>() {
@@ -118,21 +121,21 @@ fn promises_hold_whatever_fails() {
         }
     }
     println!("{total:#?}");
-    assert_eq!(failed, 0, "of {count} seeds from {first}; see above");
+    assert_eq!(failed, 0, "failures in {count} seeds from {first}; see above");
 }
 
-/// The command that replays a seed with the same build profile.
+/// Returns the command that replays a seed with the same build profile.
 fn replay(seed: u64) -> String {
     let profile = if cfg!(debug_assertions) {
         ""
     } else {
         " --release"
     };
-    format!("TRIMTAB_SIM_SEED={seed} cargo test{profile} --test simulation promises -- --nocapture")
+    format!("TRIMTAB_SIM_SEED={seed} cargo test{profile} --test simulation invariants -- --nocapture")
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn same_seed_produces_identical_runs() {
     for seed in [1, 2, 4] {
         assert_eq!(run_seed(seed, None), run_seed(seed, None), "seed {seed}");
     }

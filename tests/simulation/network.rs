@@ -1,23 +1,23 @@
-//! The network: which messages arrive, how late, how often, and in what order.
+//! The simulated network: packet loss, delay, duplication, reordering and partitions.
 
 use std::collections::BTreeMap;
 
 use crate::packet::{Node, Packet};
 use crate::rng::SimRng;
 
-/// The longest delay of a normal packet, in milliseconds.
+/// Maximum delay for a normal packet, in milliseconds.
 const DELAY_MAX: u64 = 8;
-/// The longest delay of a late packet, in milliseconds.
+/// Maximum delay for a late packet, in milliseconds.
 const LATE_MAX: u64 = 900;
 
-/// The current faults of the network.
+/// The active network faults.
 #[derive(Debug, Default)]
 pub(crate) struct Network {
-    /// The number of lost packets per thousand. The next two fields have the same unit.
+    /// Packets lost per thousand. `late` and `duplicated` use the same unit.
     pub(crate) lost: u64,
     pub(crate) late: u64,
     pub(crate) duplicated: u64,
-    /// Links on which no message arrives, by sender and receiver, and the end of each fault.
+    /// When each one-way partition heals, keyed by sender and receiver.
     partitions: BTreeMap<(Node, Node), u64>,
 }
 
@@ -32,7 +32,7 @@ impl Network {
         *self = Self::default();
     }
 
-    /// The time until which packets from one node to another are dropped. `None` if they are not.
+    /// Returns when the partition from `from` to `to` heals, or `None` if there isn't one.
     pub(crate) fn partitioned_until(&self, now: u64, from: Node, to: Node) -> Option<u64> {
         if self.partitions.is_empty() {
             return None;
@@ -41,7 +41,8 @@ impl Network {
         until.filter(|until| *until > now)
     }
 
-    /// The delays after which the copies of a packet arrive. `None`: no such copy arrives.
+    /// Returns the delays for a packet and its duplicate, with `None` for a copy that isn't
+    /// delivered.
     pub(crate) fn delivery_delays(
         &self,
         now: u64,
@@ -58,8 +59,8 @@ impl Network {
             rng.between(1, if stuck { LATE_MAX } else { DELAY_MAX })
         };
         let first = delay();
-        // Real connections deliver no packet twice. Raft tolerates duplicates all the same, except
-        // of proposals.
+        // Real connections never deliver duplicates, but Raft should tolerate them for everything
+        // except proposals.
         let may_duplicate = matches!(
             packet,
             Packet::Raft {

@@ -1,5 +1,5 @@
-//! The operator: adds, promotes, replaces and removes replicas, and hands leadership over. Also
-//! replaces replicas whose disks are lost.
+//! A simulated operator that changes the membership, transfers leadership and replaces replicas
+//! that lose their disks.
 
 use std::sync::Arc;
 
@@ -17,15 +17,14 @@ use crate::world::{Event, World};
 /// The number of spare machines, which have no replica at first.
 const SPARES: u64 = 2;
 const VOTERS_MAX: usize = 5;
-/// How long the operator waits for an answer, in milliseconds. Replicas ignore its call afterwards.
+/// Request timeout in milliseconds. Replicas drop requests that arrive after it.
 const TIMEOUT: u64 = 1_500;
-/// If the result of an attempt is unknown, the operator gives up only after more attempts than
-/// this, and a refusal.
+/// Once an attempt's outcome is unknown, the operator only accepts a rejection as final after more
+/// than this many attempts.
 const ATTEMPTS_MAX: u32 = 10;
-/// Disks that are added during a run have ids above this one.
+/// Base ID for disks added during a run.
 const DISK_ID_FIRST: u64 = 1_000;
 
-/// The state of the operator.
 #[derive(Debug, Default)]
 pub(crate) struct Operator {
     job: Option<Job>,
@@ -33,7 +32,7 @@ pub(crate) struct Operator {
     disks: u64,
 }
 
-/// A change of the members. It is requested until it is made, or has failed for certain.
+/// A membership change, which is retried until it succeeds or definitely fails.
 #[derive(Debug)]
 struct Job {
     change: Change,
@@ -45,13 +44,13 @@ struct Job {
 }
 
 impl World {
-    /// Whether this run has a kind of fault.
+    /// Returns whether a fault kind is enabled in this run.
     pub(crate) fn has_kind(&self, kind: u64) -> bool {
         self.kinds & (1 << kind) != 0
     }
 
-    /// Adds spare machines in runs whose members change. All instances and scripts know the
-    /// addresses of these machines.
+    /// Starts the operator if membership changes are enabled, adding spare machines to every
+    /// instance's and script's endpoints.
     pub(crate) fn start_operator(&mut self) {
         if !self.has_kind(MEMBERS) {
             return;
@@ -77,7 +76,7 @@ impl World {
         self.machines.push(machine);
     }
 
-    /// The operator checks the cluster. It starts a change, or repeats one without an answer.
+    /// Starts a new change, or retries the current one if it has timed out.
     pub(crate) fn operate(&mut self) {
         let next = self.now + self.rng.between(100, 700);
         self.at(next, Event::Operator);
@@ -124,7 +123,7 @@ impl World {
         }
     }
 
-    /// Stops replicas that wait to join and will not become members.
+    /// Stops replicas that are waiting to join but were never added or have since been removed.
     fn stop_stale_joiners(&mut self, members: &Members) {
         let waits = |id: &ReplicaId| {
             let machine = &self.machines[machine_index(*id)];
@@ -139,7 +138,7 @@ impl World {
         }
     }
 
-    /// Starts a replica with an empty disk on an unused machine, and adds it to the members.
+    /// Starts a replica with an empty disk on an unused machine and adds it to the cluster.
     fn add(&mut self, members: &Members) {
         let idle = |id: &ReplicaId| members.membership.get(*id).is_none() && self.is_off(*id);
         let idle: Vec<ReplicaId> = self.replica_ids().filter(idle).collect();
@@ -191,8 +190,8 @@ impl World {
         self.call(Request::Transfer(to));
     }
 
-    /// A machine loses its disk, and restarts with an empty one. Its replica behaves as if it had
-    /// not asked the others whether they know it.
+    /// Restarts a member with an empty disk, bypassing the startup check that asks peers whether
+    /// they already know it.
     fn lose_disk(&mut self, members: &Members) {
         let all: Vec<ReplicaId> = members.membership.iter().map(|(id, _)| id).collect();
         let id = all[self.rng.index(all.len())];
@@ -221,20 +220,20 @@ impl World {
         self.machines[machine_index(id)].host.is_none()
     }
 
-    /// Whether a member will not return, because it has stopped for good or has another disk.
+    /// Returns whether a member is permanently gone: out of service or on a different disk.
     fn is_gone(&self, members: &Members, id: ReplicaId) -> bool {
         let machine = &self.machines[machine_index(id)];
         machine.is_out_of_service || !members.membership.has(id, machine.disk_id)
     }
 
-    /// Whether the replica with its current disk is not a member: not yet, or not any more.
+    /// Returns whether the replica, with its current disk, has been removed or has yet to be added.
     pub(crate) fn is_removed(&self, id: ReplicaId) -> bool {
         let disk_id = self.machines[machine_index(id)].disk_id;
         !self.ledger.members().membership.has(id, disk_id)
     }
 
-    /// Whether these voters have a quorum without `lost`, without members that are gone, and
-    /// without the replica whose disk may be damaged.
+    /// Returns whether `voters` still has a quorum after excluding `lost`, permanently gone members
+    /// and any replica with a corrupt disk.
     fn has_quorum_without(
         &self,
         members: &Members,
@@ -248,8 +247,8 @@ impl World {
         voters.iter().filter(is_lost).count() * 2 < voters.len()
     }
 
-    /// Whether a replica may lose its data. The others must have a quorum, and no change of the
-    /// members may be in progress.
+    /// Returns whether a replica can safely lose its data, which requires a quorum without it and
+    /// no membership change in progress.
     pub(crate) fn may_lose(&self, id: ReplicaId) -> bool {
         let members = self.ledger.members();
         let voters: Vec<_> = members.voters().collect();
@@ -275,7 +274,7 @@ impl World {
         let Some(job) = &mut self.operator.job else {
             return;
         };
-        // The last attempt had no answer, so it may have taken effect, or may still do so.
+        // Assume that any previous attempt has taken effect or still could.
         job.has_unknown_outcome |= job.deadline > 0;
         job.attempts += 1;
         job.deadline = until;
@@ -292,7 +291,7 @@ impl World {
         self.send_now(Node::Operator, to, call);
     }
 
-    /// Handles an answer to the operator.
+    /// Handles a response to the operator, checking that an acknowledged change was applied.
     pub(crate) fn on_operator_response(&mut self, response: Response) -> Result<(), String> {
         let members = self.ledger.members();
         let now = self.now;
@@ -307,7 +306,7 @@ impl World {
                 let is_there = index.is_none_or(|index| self.ledger.changed_members(index));
                 if !is_there || !is_applied(&job.change, &members) {
                     let change = &job.change;
-                    return Err(format!("{change:?} was said to be made, at {index:?}"));
+                    return Err(format!("{change:?} was acknowledged at {index:?} but not applied"));
                 }
                 let change = job.change.clone();
                 self.operator.job = None;
@@ -323,15 +322,16 @@ impl World {
                 job.has_unknown_outcome = true;
                 job.deadline = now;
             }
-            // The operator asks again at its next check.
+            // Retry on the operator's next turn.
             _ => job.deadline = now,
         }
         Ok(())
     }
 
-    /// Checks the members at the end of a run. Each running replica must be a member, with the disk
-    /// that the members know. A removed replica must have stopped, if it knows a running replica to
-    /// ask.
+    /// Checks the membership at the end of a run.
+    ///
+    /// Every running replica must be a member with a matching disk ID. A removed replica must have
+    /// shut down, unless it has no running peer to learn of its removal from.
     pub(crate) fn check_members(&self) -> Result<(), String> {
         let members = self.ledger.members();
         let known = &members.membership;
@@ -348,8 +348,8 @@ impl World {
             .iter()
             .filter(|machine| !machine.is_out_of_service)
         {
-            // A replica that waits to join serves nothing, and may continue to wait. So may a
-            // removed replica that knows no running replica.
+            // Exempt replicas that know no running peer: they're either waiting to join or unable
+            // to learn of their removal.
             let is_there = |id: &ReplicaId| self.machines[machine_index(*id)].host.is_some();
             let waits = |host: &Host| !host.others().iter().any(is_there);
             let waits = machine.host.as_ref().is_some_and(waits);
@@ -362,7 +362,7 @@ impl World {
         }
         let voters = members.roles.voters.len();
         if members.is_joint() || voters > VOTERS_MAX {
-            return Err(format!("in the end there are {:?}", members.roles));
+            return Err(format!("invalid final roles: {:?}", members.roles));
         }
         let member_machines = self
             .machines
@@ -376,7 +376,7 @@ impl World {
         match hosts.clone().find(differs) {
             None => Ok(()),
             Some(host) => Err(format!(
-                "replica {} knows the members as of {}: {:?}; they are {members:?}",
+                "replica {} at index {} has membership {:?}, expected {members:?}",
                 host.id(),
                 host.replica().applied(),
                 host.replica().members()
@@ -385,7 +385,7 @@ impl World {
     }
 }
 
-/// Whether a change was applied. A vote may still be in transfer.
+/// Returns whether a change has been applied, even if the cluster is still in joint consensus.
 fn is_applied(change: &Change, members: &Arc<Members>) -> bool {
     let known = &members.membership;
     match change {

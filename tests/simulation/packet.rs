@@ -1,4 +1,4 @@
-//! The nodes of a run, and the messages between them.
+//! Simulated network nodes and the messages they exchange.
 
 use bytes::Bytes;
 use trimtab_proto::internal::v1::LoadResponse;
@@ -25,12 +25,12 @@ pub(crate) enum Node {
     Operator,
 }
 
-/// A message that travels on its own. Packets may arrive in any order.
+/// A standalone message. Packets may arrive in any order.
 #[derive(Debug, Clone)]
 pub(crate) enum Packet {
     /// A Raft message, encoded as on the wire.
     Raft {
-        /// The ids of the data directories of the sender and of the receiver.
+        /// The sender's and receiver's disk IDs.
         disks: (u64, u64),
         bytes: Bytes,
         is_snapshot: bool,
@@ -42,22 +42,22 @@ pub(crate) enum Packet {
 
 /// A message on a watch stream. These messages arrive in order.
 #[derive(Debug, Clone)]
-#[allow(clippy::large_enum_variant, reason = "few are on their way at a time")]
+#[allow(clippy::large_enum_variant, reason = "few are in flight at a time")]
 pub(crate) enum StreamMessage {
-    /// To the replica: a caller opens the stream.
+    /// Tells the replica that a caller has opened the stream.
     Opened,
     Request(WatchRequest),
     Response(WatchResponse),
-    /// The other end is gone, or refuses the stream.
+    /// The other end disconnected or rejected the stream.
     Ended,
 }
 
 /// A request to a replica.
 #[derive(Debug, Clone)]
 pub(crate) struct Call {
-    /// An id that the sender chooses.
+    /// Chosen by the sender to match the response to the request.
     pub(crate) id: u64,
-    /// The nodes that the answer must pass, the last one first.
+    /// The response's return path, as a stack with the next hop last.
     pub(crate) path: Vec<Node>,
     pub(crate) request: Request,
 }
@@ -76,27 +76,27 @@ pub(crate) enum Request {
         via: ReplicaId,
         key: LeaseKey,
     },
-    /// Asks whether the callers of all replicas have confirmed this revision.
+    /// Asks whether every caller in the cluster has acked this revision.
     Acks {
         services: Vec<ServiceName>,
         revision: u64,
     },
-    /// A replica asks another one which revisions its callers have confirmed.
+    /// Asks a peer which revisions its callers have acked.
     Observe(Vec<ServiceName>),
-    /// The leader asks another replica for the totals of reported calls.
+    /// The leader's poll for a replica's request totals.
     Totals(Vec<ServiceName>),
-    /// A replica proposes a move of a rollout that it has decided itself.
+    /// A rollout move that a replica sends to itself to propose.
     Move(MoveRollout),
-    /// A change of the members. The sender gives up at `until`.
+    /// A membership change, with the sender's deadline.
     Change {
         change: Change,
         until: u64,
     },
-    /// A transfer of leadership to this replica.
+    /// Transfers leadership to the given replica.
     Transfer(ReplicaId),
-    /// Asks whether the replica with this data directory was removed.
+    /// Asks whether the replica with the given disk ID was removed.
     WasRemoved(u64),
-    /// Asks whether this replica is a voter.
+    /// Asks whether the given replica is a voter.
     IsVoter(ReplicaId),
 }
 
@@ -114,7 +114,7 @@ pub(crate) enum Reply {
         index: u64,
         result: Result<Outcome, Rejection>,
     },
-    /// Nothing was done.
+    /// The request failed without taking effect.
     NotDone,
     /// The command may have been applied.
     Unknown,
@@ -126,15 +126,15 @@ pub(crate) enum Reply {
     },
     Acks(Tally),
     Observed(Observed),
-    /// The totals of this replica.
+    /// A replica's request totals.
     Totals(ReplicaId, LoadResponse),
-    /// The members were changed at this index. `None`: they were already as requested.
+    /// The membership change's log index, or `None` if it was a no-op.
     Changed(Option<u64>),
-    /// The leader refused the change of the members. Nothing was done.
+    /// The leader rejected the membership change.
     Rejected,
-    /// What the replica knows about the removal of the sender, if there was one.
+    /// A removal notice, if the requester is known to have been removed.
     Removed(Option<RemovalNotice>),
-    /// Whether this replica is a voter.
+    /// Whether the given replica is a voter.
     Voter(ReplicaId, bool),
 }
 
@@ -149,7 +149,7 @@ pub(crate) struct RouteRead {
     pub(crate) instances: Vec<InstanceId>,
 }
 
-/// The revision of a service that a caller has confirmed.
+/// A caller's ack for one service.
 #[derive(Debug, Clone)]
 pub(crate) struct Confirmed {
     pub(crate) service: ServiceName,
@@ -157,27 +157,27 @@ pub(crate) struct Confirmed {
     pub(crate) revision: u64,
 }
 
-/// The confirmations that one replica has received from its callers.
+/// The acks that one replica has received from its callers.
 #[derive(Debug, Clone)]
 pub(crate) struct Observed {
     pub(crate) from: ReplicaId,
     pub(crate) confirmed: Vec<Confirmed>,
-    /// The members that the replica knows.
+    /// The membership according to that replica.
     pub(crate) members: Vec<ReplicaId>,
 }
 
-/// The answer to [`Request::Acks`].
+/// The response to [`Request::Acks`].
 #[derive(Debug, Clone)]
 pub(crate) struct Tally {
-    /// When the replica began to ask the others.
+    /// When ack collection started.
     pub(crate) since: u64,
-    /// The members that the replica knew, with the ids of their data directories.
+    /// The members known to the collecting replica, with their disk IDs.
     pub(crate) members: Vec<(ReplicaId, u64)>,
-    /// Whether every caller has confirmed the revision, and every replica has answered.
+    /// Whether every replica responded and every caller has acked the revision.
     pub(crate) is_complete: bool,
 }
 
-/// What a node sends, and when it wakes up next.
+/// A node's outgoing packets and requested wake-ups.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     pub(crate) sends: Vec<(Node, Packet)>,

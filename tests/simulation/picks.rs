@@ -1,9 +1,9 @@
-//! Checks every pick of a caller against its view, its connections and its earlier picks.
+//! Checks every pick against the caller's view, connections and previous picks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
-use trimtab_proto::v1::watch_response::Kind as Said;
+use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::v1::{View, WatchResponse};
 use trimtab_registry::name::ServiceName;
 use trimtab_tests::simulated_caller::Picked;
@@ -19,10 +19,10 @@ use crate::world::{SERVICES, World};
 /// The record of one caller's picks for one service.
 #[derive(Debug, Default)]
 pub(crate) struct Picks {
-    /// The oldest revision that calls may use. The caller has confirmed it, or a switch to it was
+    /// The oldest revision that requests may use. Raised when the caller acks or a switch is
     /// reported as complete.
     pub(crate) floor: u64,
-    /// The instances that the caller keeps although a view dropped them.
+    /// Instances that the caller has retained after their removal from the view.
     pub(crate) held: RetainedInstances,
     /// The share that the caller gives each group. [`World::check_shares`] checks it.
     pub(crate) weights: BTreeMap<String, u32>,
@@ -39,13 +39,12 @@ struct Run {
     shares: Vec<(String, u32)>,
     requests: u64,
     of: BTreeMap<String, u64>,
-    /// By how many calls a group may differ from its share.
+    /// How many requests a group may deviate from its share.
     tolerance: f64,
 }
 
 impl Picks {
-    /// Sets what is expected after the view or a connection changed. The run of calls continues
-    /// only if the shares stay the same.
+    /// Replaces the expected picks, resetting the request counts if the shares have changed.
     fn expects(&mut self, expected: Expected) {
         let continues = self
             .run
@@ -57,13 +56,13 @@ impl Picks {
         self.expected = Some(expected);
     }
 
-    /// Whether an instance is available, by the view and the route's policy.
+    /// Returns whether the view and policy allow any connected instance.
     pub(crate) fn has_available_instance(&self) -> bool {
         let groups = self.expected.as_ref().map(|expected| &expected.groups);
         groups.is_some_and(|groups| groups.values().any(|group| group.has_connection))
     }
 
-    /// Counts a call, and checks that the calls of each group are close to its share.
+    /// Counts a request and checks that every group's traffic is within tolerance of its share.
     fn count(&mut self, group: &str) -> Result<(), String> {
         let Some(expected) = self.expected.as_ref().filter(|expected| expected.weighted) else {
             self.run = None;
@@ -96,7 +95,7 @@ impl Picks {
             let had = run.of.get(name).copied().unwrap_or(0) as f64;
             if (had - due).abs() > run.tolerance + 1e-9 {
                 return Err(format!(
-                    "{name} had {had} of {} calls, its share is {due} ({:?})",
+                    "{name} received {had} of {} requests, but its share is {due} ({:?})",
                     run.requests, run.shares
                 ));
             }
@@ -114,14 +113,14 @@ impl Expected {
 }
 
 impl Expected {
-    /// Checks a retry. It must go to an instance that the call has not tried, and first to one of
-    /// the same group. If there is no such instance, it may go to any.
+    /// Checks that a retry goes to an untried instance if there is one, and that a non-sticky
+    /// request's first retry prefers the same group.
     fn check_retry(&self, call: &Call, (group, instance): (&str, &str)) -> Result<(), String> {
         let is_new = |member: &Member| !call.tried.contains(&member.id);
         let has_new = |group: &ServingGroup| group.instances.iter().any(is_new);
         let is_again = call.tried.iter().any(|tried| tried == instance);
         if is_again && self.groups.values().any(has_new) {
-            return Err(format!("{instance} is tried again before {self:?}"));
+            return Err(format!("retried {instance} despite untried instances in {self:?}"));
         }
         let home = self
             .groups
@@ -130,7 +129,7 @@ impl Expected {
         let leaves = call.failed_in != group && call.stickiness == Stickiness::Nothing;
         if call.attempts == 1 && leaves && home.is_some() {
             return Err(format!(
-                "a call that failed in {} went to {group} before {home:?}",
+                "a request that failed in {} was retried in {group} instead of {home:?}",
                 call.failed_in
             ));
         }
@@ -139,8 +138,7 @@ impl Expected {
 }
 
 impl World {
-    /// Updates what is expected after a change of the view, of a connection or of the ejected
-    /// instances.
+    /// Recomputes the expected picks after a view, connection or ejection change.
     pub(crate) fn expect_picks(&mut self, number: usize, service: usize) -> Result<(), String> {
         let caller = &mut self.callers[number];
         let used = caller.core.used(SERVICES[service]);
@@ -157,7 +155,7 @@ impl World {
         self.check_shares(number, service)
     }
 
-    /// Checks that the shares of a caller are those of the route that it uses.
+    /// Checks that a caller's weights match the route in its current view.
     fn check_shares(&self, number: usize, service: usize) -> Result<(), String> {
         let (caller, name) = (&self.callers[number], SERVICES[service]);
         let parsed = ServiceName::parse(name).expect("a name");
@@ -174,11 +172,11 @@ impl World {
             return Ok(());
         }
         Err(format!(
-            "caller {number} gives the groups of {name} {used:?}, and should give them {due:?}"
+            "caller {number} has the wrong weights for {name}: {used:?}, expected {due:?}"
         ))
     }
 
-    /// Checks a pick, or that no instance was available.
+    /// Checks that a pick is valid or, if `picked` is `None`, that the request had to wait.
     pub(crate) fn check_pick(
         &mut self,
         number: usize,
@@ -192,7 +190,7 @@ impl World {
         let used = caller.core.used(SERVICES[service]);
         let picks = &mut caller.picks[service];
         if used < picks.floor {
-            return wrong(format!("calls follow {used}, {} was promised", picks.floor));
+            return wrong(format!("using revision {used}, expected at least {}", picks.floor));
         }
         let Some(expected) = &picks.expected else {
             return Ok(());
@@ -201,12 +199,12 @@ impl World {
             let all_connected = expected.groups.values().all(|group| group.has_connection);
             picks.run = None;
             if !expected.groups.is_empty() && all_connected {
-                return wrong(format!("no call got through though {expected:?}"));
+                return wrong(format!("nothing was picked despite {expected:?}"));
             }
             return Ok(());
         };
         if picked.revision() != expected.revision {
-            return wrong(format!("picked by {}, not {used}", picked.revision()));
+            return wrong(format!("picked with revision {}, expected {used}", picked.revision()));
         }
         let (group, instance) = (picked.group(), picked.instance());
         let serving_group = expected
@@ -219,7 +217,7 @@ impl World {
             ));
         }
         if call.tried.is_empty() && !is_first {
-            // Some picks were not counted, so begin a new run.
+            // Picks for queued requests aren't counted, so restart the share check.
             picks.run = None;
             return Ok(());
         }
@@ -228,13 +226,13 @@ impl World {
         }
         match call.stickiness {
             Stickiness::Nothing => picks.count(group).or_else(wrong),
-            // A sticky call takes no turn in the order of groups.
+            // Sticky requests don't advance the group rotation.
             Stickiness::Key(_) | Stickiness::Bucket(_) => Ok(()),
         }
     }
 
-    /// Checks a message of a replica. Its content must have been true, and not older than what the
-    /// replica must know.
+    /// Checks that a watch response matches the log and that its view wasn't already stale when the
+    /// replica started.
     pub(crate) fn check_response(
         &mut self,
         number: usize,
@@ -243,21 +241,21 @@ impl World {
     ) -> Result<(), String> {
         let parsed = |name: &str| ServiceName::parse(name).map_err(|error| error.to_string());
         match &response.kind {
-            Some(Said::View(update)) => {
+            Some(ResponseKind::View(update)) => {
                 self.counts.views += 1;
                 let service = parsed(&update.service)?;
                 self.ledger
                     .check_view(&service, update.revision, &update.view)?;
                 self.check_not_stale(number, stream, &service, update.revision)?;
             }
-            Some(Said::Delta(delta)) => {
+            Some(ResponseKind::Delta(delta)) => {
                 self.counts.deltas += 1;
                 let service = parsed(&delta.service)?;
                 self.ledger
                     .check_delta(&service, delta.revision, delta.digest)?;
                 self.check_not_stale(number, stream, &service, delta.revision)?;
             }
-            Some(Said::Absent(absent)) => {
+            Some(ResponseKind::Absent(absent)) => {
                 let service = parsed(&absent.service)?;
                 self.ledger.check_absent(&service, absent.revision)?;
             }
@@ -278,35 +276,35 @@ impl World {
         let floor = machine.newest_at_start.get(service).copied().unwrap_or(0);
         if machine.life == at.replica_generation && revision < floor {
             return Err(format!(
-                "caller {number} was shown {revision} of {service} by replica {}, which began \
-                 when {floor} was known",
+                "caller {number} received revision {revision} of {service} from replica {}, \
+                 which started after revision {floor}",
                 at.replica
             ));
         }
         Ok(())
     }
 
-    /// Whether a planted bug alters views. Checksums would show that too, but another check must
-    /// find the bug.
+    /// Returns whether the planted bug alters views. If so, the digest comparison is skipped so
+    /// that the intended check has to catch it.
     pub(crate) fn tampers_with_views(&self) -> bool {
         self.setup.planted == Some(PlantedBug::DarkGroupsUnused)
     }
 
-    /// Planted bugs: alters a message before the caller reads it.
+    /// Applies any planted bug that alters a response before the caller reads it.
     pub(crate) fn tamper(&mut self, number: usize, response: &mut WatchResponse) {
         let planted = self.setup.planted;
         if planted == Some(PlantedBug::KeepsOldRoute) {
             return self.keep_old_route(number, response);
         }
         if planted == Some(PlantedBug::ClusterIdIgnored)
-            && let Some(Said::Welcome(welcome)) = &mut response.kind
+            && let Some(ResponseKind::Welcome(welcome)) = &mut response.kind
         {
             welcome.cluster_id = lost_registry::CLUSTER;
         }
         if !self.tampers_with_views() {
             return;
         }
-        let Some(Said::View(update)) = &mut response.kind else {
+        let Some(ResponseKind::View(update)) = &mut response.kind else {
             return;
         };
         let Ok(mut view) = View::decode(update.view.clone()) else {
@@ -320,9 +318,9 @@ impl World {
         update.checksum = trimtab_proto::checksum(&update.view);
     }
 
-    /// Puts the old route into the new view.
+    /// Implements `KeepsOldRoute` by copying the caller's current route into the new view.
     fn keep_old_route(&mut self, number: usize, response: &mut WatchResponse) {
-        let Some(Said::View(update)) = &mut response.kind else {
+        let Some(ResponseKind::View(update)) = &mut response.kind else {
             return;
         };
         let service = ServiceName::parse(&update.service).expect("a name");

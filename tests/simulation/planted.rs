@@ -1,120 +1,114 @@
-//! Bugs planted in the harness, to show that the checks find them.
+//! Deliberate bugs that the harness injects to verify that the checks catch them.
 
-/// A bug that a registry could have.
+/// A plausible registry or client bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PlantedBug {
-    /// Messages that promise durability are sent before the write. The write is made together with
-    /// the next one.
+    /// Writes are acknowledged immediately but only persisted along with the next write.
     AcknowledgeBeforeSync,
-    /// Entries that replace others in the log are not written.
+    /// Entries that overwrite a conflicting log suffix aren't persisted.
     LostTruncation,
     /// Views are published from entries that are not committed.
     PublishBeforeCommit,
-    /// A linearizable read is answered from the applied state, without a check with the leader.
+    /// Linearizable reads are served from local state without consulting the leader.
     ReadWithoutBarrier,
-    /// A replica that loses its leader reports that pending proposals failed. The next leader may
-    /// still commit them.
+    /// A replica that loses its leader fails its pending proposals, even though the next leader may
+    /// commit them.
     UnknownIsFailed,
-    /// A new leader gives no grace period: it counts the time without keepalives from before its
-    /// term.
+    /// A new leader grants no grace period, so time from before its election counts against leases.
     NoGrace,
-    /// Lease time continues while the process is paused.
+    /// Time that the leader spends paused counts against leases.
     PausesCount,
-    /// An expiry is applied although it was decided in an earlier term, or before the instance's
-    /// last keepalive.
+    /// A formerly suspect instance is expired even though its keepalives have resumed.
     UnfencedExpiry,
-    /// A vote is not written to the disk.
+    /// Votes aren't persisted.
     ForgottenVote,
-    /// If one call registers several instances, only the first has a lease that can be renewed.
+    /// Only the first instance in a batch registration gets a renewable lease.
     OneLeasePerBatch,
     /// All processes register with the same process id.
     SharedProcessId,
-    /// No lease expires.
+    /// Leases never expire.
     LeasesNeverExpire,
     /// A replica serves watches before it has caught up.
     ServesBeforeCaughtUp,
-    /// A replica that collects acks does not ask the other replicas.
+    /// Ack collection ignores callers on other replicas.
     AcksOfOneReplica,
-    /// A caller that changes replicas accepts any view, even an older one.
+    /// A caller accepts an older view after switching replicas.
     CallerAcceptsOlderView,
     /// A caller does not notice that its stream is gone.
     CallerMissesDisconnect,
     /// A caller uses the instances of a new view, but keeps the old route.
     KeepsOldRoute,
-    /// A caller applies a delta to any view that it has.
+    /// A caller applies deltas without checking their base revision.
     DeltaOnWrongBase,
-    /// A caller confirms a view before its calls use it.
+    /// A caller acks a view before routing with it.
     AckBeforeSwap,
-    /// A caller does not notice that connections are gone, so calls to a
-    /// group without any are lost.
+    /// A caller misses disconnects and keeps routing to a group with no connections left.
     ConnectionLossUnnoticed,
-    /// A caller skips some turns in the order of groups.
+    /// A caller skips turns in the group rotation.
     TurnsSkipped,
-    /// Replicas do not check each other's data directories. So a replica that lost its data can
-    /// vote a second time.
+    /// Replicas don't verify each other's disk IDs, so one that lost its data can vote twice.
     DisksUnchecked,
-    /// A caller continues to call the instances that it has ejected.
+    /// A caller keeps sending requests to ejected instances.
     EjectionIgnored,
-    /// The calls of a caller wait although a dark group has ready instances.
+    /// A caller queues requests instead of falling back to a dark group with ready instances.
     DarkGroupsUnused,
-    /// A caller compares revisions of a lost registry with those of the registry that replaced it.
+    /// A caller compares a lost registry's revisions with its replacement's.
     ClusterIdIgnored,
     /// Instances do not report the route that they received from a lost registry.
     RouteNotReported,
-    /// The leader counts the calls of every fourth interval of a rollout twice.
+    /// Canary analysis double-counts the requests in every fourth interval.
     IntervalCountsTwice,
-    /// A move of a rollout does not keep the term of its decision. It gets the term in which it is
-    /// proposed.
+    /// A rollout move carries the term it was proposed in instead of the term it was decided in.
     MoveWithoutTerm,
-    /// A replica whose disk blocks takes itself for current.
+    /// A replica with a stalled disk considers itself up to date.
     BlockedDiskUnnoticed,
 }
 
 impl PlantedBug {
-    /// Whether only runs after the loss of a registry can show the bug.
+    /// Returns whether the bug only manifests after registry data loss.
     pub(crate) fn needs_lost_registry(self) -> bool {
         matches!(self, Self::ClusterIdIgnored | Self::RouteNotReported)
     }
 
-    /// Whether only runs with rollouts can show the bug.
+    /// Returns whether the bug only manifests during rollouts.
     pub(crate) fn needs_rollouts(self) -> bool {
         matches!(self, Self::IntervalCountsTwice | Self::MoveWithoutTerm)
     }
 
-    /// A part of the message of the check that must find the bug.
+    /// Returns a substring of the error from the check that must catch this bug.
     pub(crate) fn check(self) -> &'static str {
         match self {
             Self::AcknowledgeBeforeSync | Self::LostTruncation => {
                 "replicas applied different entries"
             }
-            Self::PublishBeforeCommit => "never was",
-            Self::ReadWithoutBarrier | Self::UnknownIsFailed => "no order explains",
+            Self::PublishBeforeCommit => "doesn't match the log",
+            Self::ReadWithoutBarrier | Self::UnknownIsFailed => "is not linearizable",
             Self::NoGrace | Self::PausesCount | Self::UnfencedExpiry => {
-                "a living instance was removed"
+                "a live instance was removed"
             }
-            Self::ForgottenVote | Self::DisksUnchecked => "both lead in term",
+            Self::ForgottenVote | Self::DisksUnchecked => "both leaders in term",
             Self::OneLeasePerBatch => "that its lease is lost",
             Self::SharedProcessId => "a SUSPECT instance has the address of a newer one",
-            Self::LeasesNeverExpire => "is gone and still registered",
-            Self::ServesBeforeCaughtUp => "which began when",
-            Self::AcksOfOneReplica => "all callers were said to use",
-            Self::CallerAcceptsOlderView => "went back from",
+            Self::LeasesNeverExpire => "exited but is still registered",
+            Self::ServesBeforeCaughtUp => "which started after revision",
+            Self::AcksOfOneReplica => "acks were reported complete",
+            Self::CallerAcceptsOlderView => "regressed from revision",
             Self::CallerMissesDisconnect => "did not converge",
-            Self::KeepsOldRoute => "gives the groups of",
+            Self::KeepsOldRoute => "has the wrong weights for",
             Self::DeltaOnWrongBase | Self::EjectionIgnored => "not one of",
-            Self::AckBeforeSwap => "its calls follow",
-            Self::ConnectionLossUnnoticed | Self::DarkGroupsUnused => "no call got through",
+            Self::AckBeforeSwap => "while still routing with",
+            Self::ConnectionLossUnnoticed | Self::DarkGroupsUnused => "nothing was picked",
             Self::TurnsSkipped => "its share is",
             Self::ClusterIdIgnored => "a revision of the lost registry",
-            Self::RouteNotReported => "before the loss, and has",
-            Self::IntervalCountsTwice => "calls were judged",
+            Self::RouteNotReported => "before the data loss",
+            Self::IntervalCountsTwice => "requests were analyzed",
             Self::MoveWithoutTerm => "a move was applied in a later term",
-            Self::BlockedDiskUnnoticed => "blocks, and it keeps its callers",
+            Self::BlockedDiskUnnoticed => "despite a blocked disk",
         }
     }
 
-    /// All planted bugs, each with the number of seeds within which it must be found. This is
-    /// several times the average.
+    /// Every planted bug with its seed budget, which is several times the average needed to find
+    /// it.
     pub(crate) const ALL: [(PlantedBug, u64); 29] = [
         (PlantedBug::AcknowledgeBeforeSync, 300),
         (PlantedBug::LostTruncation, 300),

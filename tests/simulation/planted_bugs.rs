@@ -1,11 +1,11 @@
-//! Tests of the checks: each planted bug must be found by the check that is meant for it.
+//! Tests the checks themselves: each planted bug must be caught by its intended check.
 
 use rayon::prelude::*;
 
 use crate::planted::PlantedBug;
 use crate::{PANICKED, run_seed, run_seed_targeting, setting};
 
-/// The tests for planted bugs that need more seeds than this run only each night.
+/// Bugs with a larger seed budget than this are only tested nightly.
 const SEEDS_PER_TEST_MAX: u64 = 500;
 
 #[test]
@@ -14,14 +14,14 @@ fn planted_bugs_are_found() {
 }
 
 #[test]
-#[ignore = "minutes: the planted bugs that take the most seeds"]
+#[ignore = "slow: these bugs take minutes to find"]
 fn rare_planted_bugs_are_found() {
     find_all(|within| within > SEEDS_PER_TEST_MAX);
 }
 
-fn find_all(is_meant: impl Fn(u64) -> bool + Sync) {
+fn find_all(is_selected: impl Fn(u64) -> bool + Sync) {
     let planted = PlantedBug::ALL.into_par_iter();
-    let planted = planted.filter(|(_, within)| is_meant(*within));
+    let planted = planted.filter(|(_, within)| is_selected(*within));
     let results = planted.map(|(planted, within)| (planted, find(planted, within)));
     let mut missed = Vec::new();
     for (planted, result) in results.collect::<Vec<_>>() {
@@ -33,8 +33,10 @@ fn find_all(is_meant: impl Fn(u64) -> bool + Sync) {
     assert!(missed.is_empty(), "{}", missed.join("\n"));
 }
 
-/// Describes the first seed in which the right check finds a planted bug. That seed must pass
-/// without the bug. A bug can break other promises too, so other errors do not end the search.
+/// Describes the first seed in which the intended check catches a planted bug.
+///
+/// The seed must pass without the bug. Other errors don't stop the search, since one bug can
+/// violate several invariants.
 fn find(planted: PlantedBug, within: u64) -> Result<String, String> {
     let mut others = Vec::new();
     for seed in 0..within {
@@ -50,7 +52,7 @@ fn find(planted: PlantedBug, within: u64) -> Result<String, String> {
         }
     }
     Err(format!(
-        "no error of {within} seeds has {:?}. {} have another one{}",
+        "none of {within} seeds failed with {:?}; {} failed with other errors{}",
         planted.check(),
         others.len(),
         String::from_iter(others.into_iter().take(10))
@@ -62,7 +64,7 @@ fn is_found(planted: PlantedBug, reason: &str) -> bool {
 }
 
 #[test]
-#[ignore = "a measurement: how many of TRIMTAB_SIM_SEEDS seeds find each planted bug"]
+#[ignore = "measures how many of TRIMTAB_SIM_SEEDS seeds find each planted bug"]
 fn how_often_planted_bugs_are_found() {
     let count = setting("TRIMTAB_SIM_SEEDS").unwrap_or(100);
     let only = std::env::var("TRIMTAB_SIM_PLANTED").ok();

@@ -1,4 +1,4 @@
-//! Random weights, policies and capacities for the requests of scripts.
+//! Random weights, policies and capacities for deploy scripts.
 
 use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::Capacity;
@@ -11,7 +11,7 @@ use trimtab_registry::route::{WHOLE, Weights};
 use crate::packet::RouteRead;
 use crate::rng::SimRng;
 
-/// Random weights for one, two or three of the groups in `read`.
+/// Returns random weights for up to three of the groups in `read`.
 pub(crate) fn weights(read: &RouteRead, rng: &mut SimRng) -> Weights {
     let usable = |(_, state): &&(GroupName, GroupState)| *state != GroupState::Retiring;
     let groups: Vec<&GroupName> = (read.groups.iter().filter(usable))
@@ -25,7 +25,7 @@ pub(crate) fn weights(read: &RouteRead, rng: &mut SimRng) -> Weights {
     let share = rng.between(1, u64::from(WHOLE) - 2) as u32;
     let third = groups[rng.index(groups.len())].clone();
     if third == first || third == second {
-        return Weights::new([(first, share), (second, WHOLE - share)]).expect("the whole");
+        return Weights::new([(first, share), (second, WHOLE - share)]).expect("sum is 100%");
     }
     let rest = rng.between(1, u64::from(WHOLE - share) - 1) as u32;
     let all = [
@@ -33,10 +33,10 @@ pub(crate) fn weights(read: &RouteRead, rng: &mut SimRng) -> Weights {
         (second, rest),
         (third, WHOLE - share - rest),
     ];
-    Weights::new(all).expect("they sum to the whole")
+    Weights::new(all).expect("sum is 100%")
 }
 
-/// A random policy. Its times are short, so that much happens in a run.
+/// Returns a random policy, with durations short enough to elapse many times in a run.
 pub(crate) fn policy(rng: &mut SimRng) -> RoutePolicy {
     let balancings = [
         Balancing::LeastLoaded,
@@ -76,7 +76,7 @@ fn outliers(rng: &mut SimRng) -> OutlierPolicy {
     }
 }
 
-/// A random capacity for an instance. `None`: the capacity that the instance registered.
+/// Returns a random capacity override, or `None` to restore the registered capacity.
 pub(crate) fn capacity(rng: &mut SimRng) -> Option<Capacity> {
     let capacity = [10, 50, 100, 200, 400][rng.index(5)];
     let capacity = Capacity::new(capacity).expect("in range");

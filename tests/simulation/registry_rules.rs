@@ -1,4 +1,4 @@
-//! Rules of the registry that each command must keep.
+//! Registry invariants that every command must preserve.
 
 use trimtab_registry::command::Command;
 use trimtab_registry::history::ChangeKind;
@@ -19,7 +19,7 @@ pub(crate) fn check_step(
 ) -> Result<(), String> {
     let wrong = |what: &str| Err(format!("at {}: {what}: {command:?}", at.index));
     if applied.outcome.is_err() && !is_same(before, now) {
-        return wrong("a refused command changed something");
+        return wrong("a rejected command changed the state");
     }
     if let Err(what) = decisions::check(before, now, at, command) {
         return wrong(what);
@@ -33,14 +33,14 @@ pub(crate) fn check_step(
         };
         let sum: u32 = route.weights.iter().map(|(_, weight)| weight).sum();
         if sum != WHOLE {
-            return wrong("weights do not sum to the whole");
+            return wrong("weights don't sum to 100%");
         }
         let earlier = before.service(service.name());
         if earlier.is_some_and(|earlier| has_activated_new_group(earlier, service)) {
             return wrong("a new group of a live service has weight");
         }
         if !rolled_back_exactly(service) {
-            return wrong("a rollback restored another route");
+            return wrong("a rollback restored the wrong route");
         }
     }
     if let Ok(Outcome::Shifted(routed) | Outcome::RolledBack(routed)) = &applied.outcome {
@@ -49,13 +49,13 @@ pub(crate) fn check_step(
             service.is_some_and(|service| service.route_revision() == at.revision())
         });
         if routed.effect == Effect::Changed && !here {
-            return wrong("a change is not of one revision");
+            return wrong("a route change spans multiple revisions");
         }
     }
     Ok(())
 }
 
-/// Whether two registries are equal, except for the requests that services remember.
+/// Compares two registries, ignoring the request records kept for deduplication.
 fn is_same(before: &Registry, now: &Registry) -> bool {
     let is_same = |(before, now): (&Service, &Service)| {
         let revisions = |service: &Service| (service.revision(), service.route_revision());
@@ -68,8 +68,8 @@ fn is_same(before: &Registry, now: &Registry) -> bool {
         && before.services().zip(now.services()).all(is_same)
 }
 
-/// Whether a SUSPECT instance has the address of a newer one. Each instance in the simulation is a
-/// separate process.
+/// Returns whether a suspect instance shares its address with a newer one. Each simulated instance
+/// is a separate process, so that always means the address was reused.
 fn keeps_reused_address(registry: &Registry) -> bool {
     let all = || registry.services().flat_map(|service| service.instances());
     let mut suspects = all().filter(|instance| instance.suspect_since().is_some());
@@ -84,8 +84,10 @@ fn has_activated_new_group(before: &Service, now: &Service) -> bool {
             .any(|group| now.weight(&group.name) > 0)
 }
 
-/// Whether a rollback restored the weights of the route that it names. The policy may differ, and
-/// groups of that route may be gone.
+/// Returns `false` if the latest change is a rollback that didn't restore its target route's
+/// weights.
+///
+/// The policy may differ, and so may the weights if one of the target's groups is no longer usable.
 fn rolled_back_exactly(service: &Service) -> bool {
     let mut changes = service.history();
     let Some(newest) = changes

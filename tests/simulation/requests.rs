@@ -1,4 +1,4 @@
-//! Calls of callers: attempts, answers, failures and retries.
+//! Requests from callers to instances, including failures and retries.
 
 use std::time::Duration;
 
@@ -10,38 +10,38 @@ use crate::planted::PlantedBug;
 use crate::rng::SimRng;
 use crate::world::{SERVICES, World};
 
-/// The maximum number of attempts of a call, as in the client.
+/// Maximum attempts per request, matching the client.
 const ATTEMPTS_MAX: u32 = 17;
-/// The number of users that sticky calls are for.
+/// Number of distinct sticky keys.
 const KEYS: u64 = 40;
 
-/// A call between two attempts.
+/// Request state that persists across attempts.
 #[derive(Debug)]
 pub(crate) struct Call {
     pub(crate) service: usize,
     pub(crate) stickiness: Stickiness,
     turn: Attempts,
-    /// The instances that it was sent to, over the connections that they still have.
+    /// Instances already tried. An instance is removed when it gets a new connection.
     pub(crate) tried: Vec<String>,
-    /// The group of the last of these instances.
+    /// The group that the last attempt went to.
     pub(crate) failed_in: String,
     /// The number of attempts so far.
     pub(crate) attempts: u32,
-    /// Whether the call may be retried after an instance returned an error.
+    /// Whether the request may be retried after an error response.
     is_retryable: bool,
 }
 
-/// What makes a call sticky.
+/// How a request is pinned to a release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stickiness {
     Nothing,
-    /// The number of the user that the call is for.
+    /// A user ID, used as the sticky key.
     Key(u64),
-    /// The bucket of the call that this call is a part of.
+    /// A bucket propagated from an incoming request.
     Bucket(u16),
 }
 
-/// A call that an instance is processing.
+/// A request that an instance is processing.
 #[derive(Debug)]
 pub(crate) struct InFlight {
     pub(crate) call: Call,
@@ -83,7 +83,7 @@ impl Call {
 }
 
 impl World {
-    /// Makes a caller call every service once.
+    /// Sends one request from a caller to each service.
     pub(crate) fn call_all(&mut self, number: usize) -> Result<(), String> {
         for service in 0..SERVICES.len() {
             self.callers[number].made += 1;
@@ -93,8 +93,7 @@ impl World {
         Ok(())
     }
 
-    /// Sends a call. Tries again until an instance has the call, no instance is available, or the
-    /// call is lost.
+    /// Attempts a request until it's delivered, lost, or queued because no instance is available.
     pub(crate) fn attempt(
         &mut self,
         number: usize,
@@ -145,7 +144,7 @@ impl World {
             let lost = Outcome::ConnectionLost;
             caller.core.end_request(picked, lost, &mut call.turn, now);
             if !is_dead {
-                // The call may have reached the instance, so it is not retried.
+                // The request may have reached the instance, so retrying isn't safe.
                 break;
             }
         }
@@ -156,8 +155,8 @@ impl World {
 
     fn deliver_request(&mut self, number: usize, instance: usize, mut call: Call, picked: Picked) {
         self.counts.requests += 1;
-        // Record this now and not when the call fails: by then the instance may have a new
-        // connection.
+        // Record the attempt up front, since the instance may have a new connection by the time the
+        // request fails.
         call.tried.push(picked.instance().to_owned());
         let id = self.counts.requests;
         let (wait, fails) = self.fleet[instance].serve(self.now, &mut self.rng);
@@ -171,7 +170,7 @@ impl World {
         self.schedule_caller_action(number, wait, CallerAction::Response(id));
     }
 
-    /// An instance returns a response or an error.
+    /// Completes an in-flight attempt, retrying on error if the request allows it.
     pub(crate) fn request_ended(&mut self, number: usize, id: u64) -> Result<(), String> {
         let now = Duration::from_millis(self.now);
         let caller = &mut self.callers[number];
@@ -218,6 +217,6 @@ impl World {
 
     fn instance_of(&self, picked: &Picked) -> usize {
         let id = picked.instance();
-        id.trim_start_matches('i').parse().expect("i and a number")
+        id.trim_start_matches('i').parse().expect("an ID like i42")
     }
 }

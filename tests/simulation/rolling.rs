@@ -1,21 +1,20 @@
-//! Rolling updates under load: new instances replace the old ones one by one, and each version is a
-//! group of its own.
+//! Rolling updates under load, which replace instances one at a time and use a new group for each
+//! version.
 
 use crate::faults::ROLLING;
 use crate::fleet::{Instance, Lifecycle};
 use crate::world::{Event, SERVICES, World};
 
-/// The shortest and the longest time between two steps, in milliseconds.
+/// Minimum and maximum delay between steps.
 const STEP_MS: (u64, u64) = (50, 400);
 
-/// The rolling updates of one service, one after another.
+/// State for back-to-back rolling updates of one service.
 #[derive(Debug, Default)]
 pub(crate) struct Rolling {
-    /// Position in [`SERVICES`].
+    /// Index into [`SERVICES`].
     service: usize,
     version: u64,
-    /// The instance that leaves when its replacement is READY, and the
-    /// replacement.
+    /// The `(old, new)` instances being swapped. The old one deregisters once the new one is ready.
     pair: Option<(usize, usize)>,
 }
 

@@ -1,5 +1,6 @@
-//! Runs with rollouts: good and bad releases, the reports about their calls, and the moves of the
-//! leader. `rollouts/` has the operator's requests and the checks.
+//! Rollout scenarios: healthy and faulty releases, synthetic load reports and the leader's moves.
+//!
+//! The submodules contain the operator's requests and the checks.
 
 mod checks;
 mod requests;
@@ -24,21 +25,21 @@ pub(crate) use self::checks::RolloutLedger;
 use crate::packet::{Call, Node, Packet, Request};
 use crate::world::{Event, GROUPS, SERVICES, World};
 
-/// The time between two reports, in milliseconds.
+/// Load report interval, in milliseconds.
 const REPORT_INTERVAL: u64 = 200;
-/// The calls to a service in one report. They are enough for the proof of a short bake.
+/// Requests per service in each report, enough for a short bake to reach a verdict.
 const REQUESTS_PER_REPORT: u64 = 500;
-/// The calls of each release that fail in an outage of a shared dependency.
+/// Error rate added to every release during a shared dependency's outage.
 const OUTAGE_PERCENT: u64 = 4;
-/// How long the rollouts may take to reach an answer after the last failure, in milliseconds.
+/// How long rollouts may take to settle after the fault phase, in milliseconds.
 const VERDICT_TIMEOUT: u64 = 300_000;
-/// The time of the healthy calls that [`baseline`] has, in milliseconds.
+/// Duration of the healthy traffic in [`baseline`].
 pub(crate) const BASELINE_MS: u64 = 36_000;
 
 /// A service and one of its groups.
 type Release = (ServiceName, GroupName);
 
-/// A move, with the term and the registry in which a leader has decided it.
+/// A rollout move, with the term and registry state that the leader based it on.
 #[derive(Debug)]
 pub(crate) struct DecidedMove {
     pub(crate) term: u64,
@@ -67,13 +68,13 @@ impl World {
         }
         self.ledger.rollouts.has_incidents = self.rng.per_mille(300);
         self.at(self.now, Event::ReportRequests);
-        // A step back needs a baseline.
+        // Incident runs test stepping back, which requires a baseline first.
         let has_incidents = self.ledger.rollouts.has_incidents;
         let first = self.now.max(u64::from(has_incidents) * BASELINE_MS);
         self.at(first, Event::RequestRollout);
     }
 
-    /// Reports calls to one replica. They follow the weights that this replica knows.
+    /// Sends a synthetic load report to a random replica, split by that replica's current weights.
     pub(crate) fn report_requests(&mut self) {
         self.at(self.now + REPORT_INTERVAL, Event::ReportRequests);
         let may_begin = self.ledger.rollouts.has_incidents && self.now > BASELINE_MS;
@@ -104,7 +105,7 @@ impl World {
                 let release = (service.name().clone(), group.clone());
                 let failing = self.ledger.rollouts.failing(&release);
                 let made = self.ledger.rollouts.requests.entry(release).or_default();
-                // The total is rounded, because 4% of the few calls in one report would be 0.
+                // Round the cumulative total, since 4% of one small report would round to zero.
                 let errors_in = |requests| requests * (failing + shared).min(100) / 100;
                 let errors = errors_in(made.all + requests) - errors_in(made.all);
                 made.all += requests;
@@ -121,8 +122,10 @@ impl World {
         host.count_requests(loads);
     }
 
-    /// All releases fail some calls for a while. Or a canary begins to fail, also after it has
-    /// shipped. Its callers may then fall silent, as if it had crashed them.
+    /// Starts either a temporary outage that affects every release, or a total failure of a canary
+    /// that may already have shipped.
+    ///
+    /// A failing canary's callers may also stop reporting, as if it had crashed them.
     fn start_incident(&mut self) {
         let until = self.now + self.rng.between(10_000, 30_000);
         let newest = self.ledger.registry().rollouts().open().next();
@@ -140,8 +143,10 @@ impl World {
         }
     }
 
-    /// Lets a replica propose the move that it has decided. A task of its own does that in
-    /// production, so it can be late. Sometimes another replica leads by then.
+    /// Schedules the proposal of a decided move.
+    ///
+    /// Production proposes from a separate task, so this sometimes adds a delay and transfers
+    /// leadership first.
     pub(crate) fn move_decided(&mut self, replica: ReplicaId, decided: DecidedMove) {
         let DecidedMove {
             term,
@@ -153,7 +158,8 @@ impl World {
         }
         self.ledger.rollouts.decided(term, seen, &command);
         let mut delay = 1;
-        // An incident causes many checkpoints. No leader would last until its step back.
+        // Incidents produce many checkpoints. If those triggered transfers, no leader would last
+        // long enough to step back.
         let is_spared = self.ledger.rollouts.has_incidents && command.to == Move::Stay;
         if !self.healed && !is_spared && self.rng.per_mille(300) {
             let successor = ReplicaId(replica.0 % self.replicas() + 1);
@@ -169,12 +175,13 @@ impl World {
         self.at(self.now + delay, Event::Arrive { from, to, packet });
     }
 
-    /// Runs until each rollout has an answer. Later moves are dropped, so that the log ends.
+    /// Runs until every rollout has settled, then drops further moves so that the log stops
+    /// growing.
     pub(crate) fn finish_rollouts(&mut self) -> Result<(), String> {
         let deadline = self.now + VERDICT_TIMEOUT;
-        while let Some(open) = self.ledger.rollouts.unanswered(self.ledger.registry()) {
+        while let Some(open) = self.ledger.rollouts.unsettled(self.ledger.registry()) {
             if self.now >= deadline {
-                return Err(format!("a rollout has no answer: {open}"));
+                return Err(format!("a rollout never settled: {open}"));
             }
             self.run_until(self.now + 500)?;
         }
@@ -183,7 +190,8 @@ impl World {
     }
 }
 
-/// The calls to the first group of each service at the start of a run, as each replica knows them.
+/// Returns the initial history of healthy traffic to each service's first group, shared by all
+/// replicas.
 pub(crate) fn baseline() -> History {
     let mut history = History::default();
     for at_ms in [0, BASELINE_MS] {
@@ -225,7 +233,7 @@ fn load(requests: u64, errors: u64) -> Load {
     }
 }
 
-/// The checks see the result of the request in the log, so they need no answer.
+/// Builds a request with no return path. The checks read its result from the log instead.
 fn fire_and_forget(request: Request) -> Packet {
     let (id, path) = (0, Vec::new());
     Packet::Call(Call { id, path, request })

@@ -9,23 +9,22 @@ use crate::history::{Model, Operation};
 use crate::planted::PlantedBug;
 use crate::world::{DRIFT_MAX, Event, World};
 
-/// The time before the first failure, in milliseconds. The first instances register in this time.
+/// Fault-free period at the start of a run, during which the first instances register.
 const WARMUP_MS: u64 = 2_500;
-/// The longest TTL of an instance, in milliseconds.
+/// Maximum instance TTL.
 const TTL_MAX_MS: u64 = 9_000;
-/// How long the recovery may take after the last failure, in milliseconds. This is in addition to a
-/// TTL and to mass-expiry protection. It covers an election, the proposal of an expiry, and its
-/// repetition.
+/// Time allowed for recovery after the last fault, on top of the TTL and mass-expiry delay. Covers
+/// an election, an expiry proposal and one retry.
 const SETTLE_MS: u64 = 9_000;
-/// How long callers keep the views of a lost registry after they found the new one, in
-/// milliseconds. The addresses in them can belong to other instances by then.
+/// How long callers keep a lost registry's views after finding its replacement. Their addresses may
+/// have been reused in the meantime.
 const LOST_VIEWS_MS: u64 = 10_000;
 
-/// Runs one seed. [`World::new`] describes `target_bug` and `planted`.
+/// Runs one seed. See [`World::new`] for `target_bug` and `planted`.
 ///
 /// # Errors
 ///
-/// The check that failed.
+/// Returns a description of the first failed check.
 pub(crate) fn run(
     seed: u64,
     target_bug: Option<PlantedBug>,
@@ -34,14 +33,14 @@ pub(crate) fn run(
     let mut world = World::new(seed, target_bug, planted);
     world.run_until(WARMUP_MS)?;
     if !world.has_all_services() {
-        return Err("nothing could be registered though nothing went wrong".to_owned());
+        return Err("services failed to register during the fault-free warmup".to_owned());
     }
     world.check_recovered()?;
     let start = world.begin();
     world.healed = false;
     world.at(world.now, Event::Fault);
     world.start_rolling_updates();
-    // A step back needs a baseline, and then a service that is worse for 12 seconds.
+    // Stepping back requires a baseline followed by 12 seconds of degradation.
     let more = if world.ledger.rollouts.has_incidents {
         crate::rollouts::BASELINE_MS + 30_000
     } else {
@@ -108,11 +107,11 @@ fn check_end(world: &World) -> Result<(), String> {
         });
         match instance.life {
             Lifecycle::Alive if !is_healthy => {
-                return Err(format!("{instance:?} lives and is registered as {found:?}"));
+                return Err(format!("{instance:?} is alive but registered as {found:?}"));
             }
             Lifecycle::Gone if found.is_some() => {
                 return Err(format!(
-                    "{instance:?} is gone and still registered: {found:?}"
+                    "{instance:?} exited but is still registered: {found:?}"
                 ));
             }
             _ => {}
@@ -121,8 +120,8 @@ fn check_end(world: &World) -> Result<(), String> {
     check_callers(world)
 }
 
-/// Checks that all callers use the newest views, by their own digests, and that no call was
-/// forgotten.
+/// Checks that every caller has converged on the latest views and that every request is accounted
+/// for.
 fn check_callers(world: &World) -> Result<(), String> {
     for caller in &world.callers {
         let number = caller.number;
@@ -134,8 +133,8 @@ fn check_callers(world: &World) -> Result<(), String> {
                 newest == digest.map(|digest| (revision, digest)) || world.tampers_with_views();
             if !converged || used != revision {
                 return Err(format!(
-                    "caller {number} knows {revision} of {}, uses {used}, and did not converge \
-                     to {newest:?}",
+                    "caller {number} received revision {revision} of {} and uses {used}, so it \
+                     did not converge to {newest:?}",
                     service.name()
                 ));
             }
@@ -143,17 +142,17 @@ fn check_callers(world: &World) -> Result<(), String> {
         let (waiting, in_flight) = caller.in_flight();
         let stuck = caller.stuck_requests();
         if stuck > 0 {
-            return Err(format!("{stuck} calls of caller {number} still wait"));
+            return Err(format!("caller {number} has {stuck} stuck requests"));
         }
         if caller.made != caller.ended + (waiting + in_flight) as u64 {
             return Err(format!(
-                "caller {number} made {} calls, {} ended",
+                "caller {number} sent {} requests but completed {}",
                 caller.made, caller.ended
             ));
         }
         if caller.last_failure + SETTLE_MS > world.now {
             return Err(format!(
-                "a call of caller {number} still failed at {} ms",
+                "caller {number}'s requests were still failing at {} ms",
                 caller.last_failure
             ));
         }
@@ -161,8 +160,8 @@ fn check_callers(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks the history of all scripts. Returns 1 if the checker could not decide, and 0 if the
-/// history is linearizable.
+/// Checks that the scripts' combined history is linearizable. Returns 1 if the checker was
+/// inconclusive and 0 if it passed.
 fn check_history(world: &World, start: &Model) -> Result<u64, String> {
     let scripts = world.scripts.iter();
     let mut operations: Vec<Operation> = scripts
@@ -173,7 +172,7 @@ fn check_history(world: &World, start: &Model) -> Result<u64, String> {
         Verdict::Linearizable => Ok(0),
         Verdict::Undecided => Ok(1),
         Verdict::NotLinearizable => Err(format!(
-            "no order explains what {} operations were told",
+            "the history of {} operations is not linearizable",
             operations.len()
         )),
     }

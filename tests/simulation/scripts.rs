@@ -1,4 +1,5 @@
-//! Deploy scripts: they read and shift routes, roll back, tear down, and record the answers.
+//! Simulated deploy scripts, which read and change routes and record a history for the
+//! linearizability checker.
 
 use std::time::Duration;
 
@@ -23,15 +24,13 @@ use crate::packet::{Node, Outbox, Reply, Request, Response, RouteRead};
 use crate::policies::{capacity, policy, weights};
 use crate::rng::SimRng;
 
-/// The maximum number of attempts of a request. All attempts have the same request id.
+/// Maximum attempts per request. All attempts share a request ID.
 const ATTEMPTS_MAX: u32 = 4;
 const TIMEOUT: u64 = 1_500;
-/// How long a script waits for one answer about acks, and until all callers use a change, in
-/// milliseconds.
+/// Timeouts for a single ack poll and for the whole wait, in milliseconds.
 const ACKS_TIMEOUT: u64 = 1_300;
 const ACK_WAIT_TIMEOUT: u64 = 4_000;
 
-/// One script.
 #[derive(Debug)]
 pub(crate) struct Script {
     number: usize,
@@ -39,19 +38,19 @@ pub(crate) struct Script {
     services: Vec<ServiceName>,
     requests: u64,
     known: Vec<RouteRead>,
-    /// The newest revision in the answers that it received.
+    /// The highest revision seen in any response.
     newest: u64,
     in_flight: Option<InFlight>,
     pub(crate) ack_wait: Option<AckWait>,
-    /// Whether it makes no new requests.
+    /// Whether the script has stopped issuing new requests.
     pub(crate) is_over: bool,
     pub(crate) operations: Vec<Operation>,
-    /// The longest pause between two requests, in milliseconds.
+    /// Maximum idle time between requests, in milliseconds.
     rest: u64,
     idle_until: u64,
 }
 
-/// The state of a script that waits until every caller uses its change, as `switch --wait` does.
+/// A wait for every caller to ack a change, as in `switch --wait`.
 #[derive(Debug)]
 pub(crate) struct AckWait {
     pub(crate) services: Vec<ServiceName>,
@@ -91,7 +90,8 @@ impl Script {
         }
     }
 
-    /// Starts a request, or repeats one that had no answer in time. `moment` counts all events.
+    /// Starts a request or retries one that timed out. `moment` is the logical clock used in the
+    /// history.
     pub(crate) fn wake(&mut self, now: u64, moment: u64, rng: &mut SimRng, out: &mut Outbox) {
         out.wakes.push(rng.between(20, 400));
         if self.ack_wait.is_some() {
@@ -157,7 +157,7 @@ impl Script {
         }
     }
 
-    /// Sometimes begins to wait until all callers use a change.
+    /// Starts waiting for acks after 60% of route changes.
     fn maybe_wait_for_acks(&mut self, now: u64, route_response: &RouteResponse, rng: &mut SimRng) {
         if let RouteResponse::Changed(revision, routes) = route_response
             && rng.per_mille(600)
@@ -173,7 +173,6 @@ impl Script {
         }
     }
 
-    /// Handles an answer.
     pub(crate) fn on_response(
         &mut self,
         now: u64,
@@ -202,7 +201,7 @@ impl Script {
                 self.known = reads;
                 self.finish(moment, Some(route_response));
             }
-            // An answer is final: no other attempt takes effect later.
+            // This result is final: no other attempt can take effect later.
             Reply::Decided { index, result } => {
                 self.newest = self.newest.max(index);
                 let route_response = to_response(result);
@@ -217,7 +216,7 @@ impl Script {
                 waiting.has_unknown_outcome = true;
                 self.retry(now, moment, rng, out);
             }
-            // Nothing was done. Sometimes the script gives up here.
+            // The attempt had no effect. Occasionally give up instead of retrying.
             _ if rng.per_mille(400) => {
                 if !waiting.has_unknown_outcome {
                     waiting.route_request = None;
@@ -263,7 +262,7 @@ impl Script {
         };
         self.operations.push(Operation {
             called,
-            // The request has a revision that was read before.
+            // The request's start revision was read before it was sent.
             started: called,
             returned: response.is_some().then_some(moment),
             request: route_request,
@@ -374,7 +373,8 @@ impl Script {
         )
     }
 
-    /// Not recorded in the history, because it does not change the route.
+    /// Builds a capacity adjustment, which isn't recorded in the history because it leaves the
+    /// route unchanged.
     fn adjust(
         &self,
         at: usize,
@@ -398,7 +398,8 @@ impl Script {
         (None, Command::AdjustInstance(adjust))
     }
 
-    /// Not recorded in the history, because it does not change the route.
+    /// Builds a teardown, which isn't recorded in the history because it leaves the route
+    /// unchanged.
     fn teardown(
         &self,
         at: usize,
@@ -428,7 +429,7 @@ impl Script {
     }
 }
 
-/// The weights and the policy of a route, as text for the checker of histories.
+/// Formats a route's weights and policy for the linearizability checker.
 pub(crate) fn format_route(route: &Route) -> String {
     format_weights_and_policy(&route.weights, &route.policy)
 }
@@ -437,11 +438,11 @@ fn format_weights_and_policy(weights: &Weights, policy: &RoutePolicy) -> String 
     format!("{weights:?} {policy:?}")
 }
 
-/// The answer for the history. `None`: another request came first, so this one is left out.
+/// Converts a result for the history, returning `None` to omit a superseded request.
 fn to_response(result: Result<Outcome, Rejection>) -> Option<RouteResponse> {
     Some(match result {
         Err(Rejection::Superseded { .. } | Rejection::StartedTooEarly { .. }) => return None,
-        // An earlier attempt was refused, perhaps at another revision than the expected one.
+        // This replays an earlier attempt's rejection, which may have seen a different revision.
         Err(Rejection::Replayed(refusal)) if refusal.kind == RejectionKind::Outdated => {
             return None;
         }

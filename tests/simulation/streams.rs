@@ -1,4 +1,4 @@
-//! Watch streams on the network. Messages arrive in order and sometimes late, or the stream breaks.
+//! Simulated watch streams, which can be delayed or broken but never reorder messages.
 
 use trimtab_proto::v1::watch_request::Kind;
 use trimtab_registry::replica::ReplicaId;
@@ -7,33 +7,33 @@ use crate::machines::machine_index;
 use crate::packet::{Node, StreamMessage};
 use crate::world::{Event, SERVICES, World};
 
-/// How long a caller, and a replica, may take to notice by pings that the other end is gone, in
+/// Maximum time for a caller and a replica, respectively, to detect a dead peer with pings, in
 /// milliseconds.
 const UNNOTICED_MAX: u64 = 4_000;
 const UNNOTICED_BY_REPLICA_MAX: u64 = 10_000;
-/// The longest cut that a stream can survive, in milliseconds. Lost packets are sent again.
+/// The longest partition that a stream can survive through retransmission, in milliseconds.
 const SURVIVED_MAX: u64 = 3_000;
 
 /// A connection between a caller and a replica.
 #[derive(Debug)]
 pub(crate) struct Stream {
     pub(crate) caller: usize,
-    /// The number of the caller's process.
+    /// The generation of the caller process that opened the stream.
     pub(crate) caller_generation: u64,
     pub(crate) replica: ReplicaId,
     pub(crate) replica_generation: u64,
     pub(crate) opened: u64,
     /// When the replica received the subscription to each service.
     pub(crate) served_since: [Option<u64>; SERVICES.len()],
-    /// When the replica ended the stream, or noticed its end.
+    /// When the replica closed the stream or detected the disconnect.
     pub(crate) ended: Option<u64>,
-    /// When the last packet arrives at the caller, and at the replica.
+    /// The latest scheduled delivery to the caller and to the replica, used to preserve ordering.
     last: [u64; 2],
     is_broken: bool,
 }
 
 impl World {
-    /// A caller connects to a replica.
+    /// Connects a caller to a replica and returns the stream ID.
     pub(crate) fn open_stream(&mut self, caller: usize, replica: ReplicaId) -> u64 {
         let stream = self.streams.len() as u64;
         self.streams.push(Stream {
@@ -75,7 +75,8 @@ impl World {
             time += self.rng.between(1, 900);
         }
         if self.rng.per_mille(self.network.lost) {
-            // A lost packet is sent again. Sometimes it is lost so often that the stream breaks.
+            // Packet loss usually causes a retransmission delay, but occasionally breaks the
+            // stream.
             if self.rng.per_mille(100) {
                 return self.break_stream(stream);
             }
@@ -88,7 +89,7 @@ impl World {
         self.at(time, Event::StreamMessage { stream, up, flow });
     }
 
-    /// Breaks a stream. Each end notices it at another time.
+    /// Breaks a stream. Each end detects this after its own random delay.
     pub(crate) fn break_stream(&mut self, stream: u64) {
         let at = &mut self.streams[stream as usize];
         if at.is_broken {
@@ -103,8 +104,8 @@ impl World {
         }
     }
 
-    /// The process at one end has ended. Its machine closes the stream at once, if it can reach the
-    /// other end.
+    /// Closes a stream from one end. The other end notices almost immediately, unless they're
+    /// partitioned.
     pub(crate) fn on_peer_exit(&mut self, stream: u64, at_replica: bool) {
         let at = &mut self.streams[stream as usize];
         if at.is_broken {
@@ -128,7 +129,7 @@ impl World {
         self.at(time, Event::StreamMessage { stream, up, flow });
     }
 
-    /// The streams of a replica that are not broken.
+    /// Returns a replica's open streams.
     pub(crate) fn streams_of(&self, replica: ReplicaId) -> Vec<u64> {
         let all = self.callers.iter().filter_map(|caller| caller.stream);
         all.filter(|stream| {
@@ -138,8 +139,7 @@ impl World {
         .collect()
     }
 
-    /// Schedules a ping, because the replica is paused or the two ends cannot reach each other. If
-    /// this is still so at that time, the stream breaks.
+    /// Schedules a ping that breaks the stream if the replica is still paused or unreachable.
     pub(crate) fn schedule_ping(&mut self, stream: u64) {
         let time = self.now + self.rng.between(2_000, UNNOTICED_MAX);
         self.at(time, Event::Ping { stream });
@@ -177,15 +177,14 @@ impl World {
         let replica = at.replica;
         let machine = &self.machines[machine_index(replica)];
         if machine.life != at.replica_generation || machine.host.is_none() {
-            // No process there knows the stream.
+            // The replica is down or has restarted, so reset the stream.
             self.on_peer_exit(stream, true);
             return Ok(());
         }
         if matches!(flow, StreamMessage::Ended) {
             at.ended.get_or_insert(self.now);
         }
-        // A replica refuses the streams of callers until it has caught up, and may have noticed the
-        // end of this one.
+        // The replica may have rejected this stream while catching up, or already closed it.
         let is_open = (machine.host.as_ref()).is_some_and(|host| host.has_stream(stream));
         if is_open
             && let StreamMessage::Request(request) = &flow

@@ -1,4 +1,4 @@
-//! Checks what must be true when a script learns that all callers use its change.
+//! Checks the `--wait` guarantee: once acks are complete, connected callers use the new route.
 
 use trimtab_registry::name::ServiceName;
 use trimtab_server::callers::connected::RECONNECT_GRACE;
@@ -9,8 +9,8 @@ use crate::packet::{Reply, Response, Tally};
 use crate::world::{SERVICES, World};
 
 impl World {
-    /// Checks the answer to a script that all callers use its change. Each caller that was
-    /// connected while the replicas were asked must use the change from then on.
+    /// Checks a response that reports acks as complete. Every caller that was connected during
+    /// collection must use the change from then on.
     pub(crate) fn check_complete(
         &mut self,
         script: usize,
@@ -39,8 +39,10 @@ impl World {
         Ok(())
     }
 
-    /// Whether a stream's caller must have been counted: its replica serves it, or served it until
-    /// a moment ago. docs/internals/guarantees.md says which callers `--wait` can miss.
+    /// Returns whether ack collection had to include a stream's caller, because it's connected or
+    /// within the reconnect grace period.
+    ///
+    /// See docs/internals/guarantees.md for the callers that `--wait` can miss.
     fn counts(&self, stream: u64, tally: &Tally) -> bool {
         let at = &self.streams[stream as usize];
         let machine = &self.machines[machine_index(at.replica)];
@@ -48,7 +50,7 @@ impl World {
         let was_served = |ended| lives && self.now < ended + RECONNECT_GRACE.as_millis() as u64;
         let is_served = (machine.host.as_ref())
             .is_some_and(|host| host.has_stream(stream) || at.ended.is_some_and(was_served));
-        // The others cannot know a removed replica that has not noticed its removal.
+        // A removed replica may still be serving callers, but its peers no longer query it.
         let known = tally.members.contains(&(at.replica, machine.disk_id));
         is_served && (known || !self.is_removed(at.replica))
     }
@@ -62,7 +64,7 @@ impl World {
     ) -> Result<(), String> {
         let at = &self.streams[stream as usize];
         let caller = &mut self.callers[caller];
-        // A new process has the number of this caller now.
+        // The caller has restarted since it opened this stream.
         if caller.life != at.caller_generation {
             return Ok(());
         }
@@ -74,7 +76,8 @@ impl World {
             let used = own(caller.core.used(name));
             if used < *revision {
                 return Err(format!(
-                    "all callers were said to use {revision} of {name}, caller {} uses {used}",
+                    "acks were reported complete for {revision} of {name}, but caller {} uses \
+                     {used}",
                     caller.number
                 ));
             }

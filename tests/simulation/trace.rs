@@ -1,5 +1,4 @@
-//! A checksum of all events of a run. If two runs of a seed differ in any event, their checksums
-//! differ.
+//! A running checksum of a run's events, used to verify that the simulation is deterministic.
 
 use crate::packet::{Node, Packet, StreamMessage};
 use crate::world::Event;

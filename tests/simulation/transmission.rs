@@ -4,7 +4,7 @@ use crate::packet::{Call, Node, Outbox, Packet, Request};
 use crate::world::{Event, World};
 
 impl World {
-    /// Sends the messages of a node without a delay.
+    /// Sends a node's outgoing messages with no added delay.
     pub(crate) fn dispatch_now(&mut self, from: Node, out: Outbox) {
         self.dispatch(from, out, 0);
     }

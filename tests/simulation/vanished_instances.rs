@@ -1,5 +1,4 @@
-//! Computes which instances a caller keeps although a view dropped them, independently of the
-//! client.
+//! An independent model of which instances a caller retains after their removal from the view.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +12,10 @@ use trimtab_tests::simulated_caller::ConnectionState;
 use crate::callers::Caller;
 use crate::world::{SERVICES, World};
 
-/// How long a caller keeps a dropped instance, in milliseconds. The value is that of
-/// `trimtab_client`.
+/// How long a caller retains a removed instance in milliseconds, matching `trimtab_client`.
 const RETENTION_TIME: u64 = 60_000;
 
-/// Instances that a view dropped, by id.
+/// Retained instances by ID.
 pub(crate) type RetainedInstances = BTreeMap<String, RetainedInstance>;
 
 #[derive(Debug, Clone)]
@@ -28,8 +26,8 @@ pub(crate) struct RetainedInstance {
     until: u64,
 }
 
-/// Whether the service is gone, or still has the group and has neither torn it down nor rolled it
-/// back.
+/// Returns whether a group's instances may be retained: either the whole service is gone, or the
+/// group exists and isn't retiring or rolled back.
 fn is_in_use(view: Option<&ServiceView>, group: &GroupName) -> bool {
     view.is_none_or(|view| {
         let mut groups = view.groups.iter();
@@ -39,7 +37,7 @@ fn is_in_use(view: Option<&ServiceView>, group: &GroupName) -> bool {
     })
 }
 
-/// Whether the view lets the group get calls, at least as a fallback.
+/// Returns whether a group may receive traffic, even if only as a fallback.
 fn may_get_requests(view: &ServiceView, group: &GroupName) -> bool {
     let is_rolled_back = (view.groups).contains(&(group.clone(), GroupState::RolledBack));
     let has_fallback = view.route.policy.fallback != FallbackPolicy::None;
@@ -55,8 +53,7 @@ fn has(view: Option<&ServiceView>, id: &str) -> bool {
     instances(view).any(|instance| instance.id().to_string() == id)
 }
 
-/// Whether there is a connection that has not broken since the registry last
-/// listed the instance.
+/// Returns whether the connection to `address` has stayed up since the registry last listed it.
 fn is_verified(caller: &Caller, service: usize, address: &str) -> bool {
     let connection = caller.connections[service].get(address);
     connection.is_some_and(|connection| {
@@ -64,7 +61,7 @@ fn is_verified(caller: &Caller, service: usize, address: &str) -> bool {
     })
 }
 
-/// Removes the instances that the caller no longer keeps, by this view and these connections.
+/// Drops instances that the caller should no longer retain, given its view and connections.
 pub(crate) fn prune_retained(
     held: &mut RetainedInstances,
     view: Option<&ServiceView>,
@@ -81,8 +78,9 @@ pub(crate) fn prune_retained(
 }
 
 impl World {
-    /// The instances that the next view of a caller drops, and that the caller keeps. `None`: the
-    /// caller keeps no instance that any view dropped.
+    /// Returns the instances that a caller should start retaining when it applies its next view.
+    ///
+    /// Returns `None` if that view reports address reuse, which discards all retained instances.
     pub(crate) fn missed(&self, number: usize, service: usize) -> Option<RetainedInstances> {
         let caller = &self.callers[number];
         let name = ServiceName::parse(SERVICES[service]).expect("a name");

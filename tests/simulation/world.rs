@@ -1,5 +1,5 @@
-//! One run: replicas, instances, scripts and callers on one virtual clock. One seed decides
-//! everything.
+//! The event loop, which runs replicas, instances, scripts and callers on one virtual clock, driven
+//! entirely by the seed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,22 +30,21 @@ use crate::streams::Stream;
 use crate::trace::Trace;
 use trimtab_server::raft::transport::Report;
 
-/// The largest error of a replica's clock, in parts per thousand.
+/// Maximum replica clock drift, in parts per thousand.
 pub(crate) const DRIFT_MAX: u64 = 20;
 
-/// The services that callers call.
 pub(crate) const SERVICES: [&str; 2] = ["catalog", "search"];
 pub(crate) const GROUPS: [&str; 3] = ["v1", "v2", "v3"];
-/// The minimum and the maximum number of instances of a group.
+/// Minimum and maximum instances per group.
 const INSTANCES: (u64, u64) = (3, 5);
-/// How many of a thousand instances run on the machine of the previous one.
+/// Probability that an instance shares a machine with the previous one.
 const COLOCATED_PER_MILLE: u64 = 250;
 const SCRIPTS: usize = 3;
 const CALLERS: usize = 3;
-/// One of so many seeds has rollouts.
+/// Seeds that are a multiple of this run rollouts.
 const ROLLOUTS_EVERY: u64 = 4;
 
-/// An event at a certain time.
+/// A scheduled event.
 #[derive(Debug)]
 pub(crate) enum Event {
     Tick {
@@ -70,7 +69,7 @@ pub(crate) enum Event {
         from: ReplicaId,
         to: ReplicaId,
     },
-    /// A replica is told, correctly or not, that the process of another one has ended.
+    /// Tells `from`, possibly falsely, that the process of replica `to` has exited.
     Gone {
         from: ReplicaId,
         to: ReplicaId,
@@ -93,16 +92,16 @@ pub(crate) enum Event {
     Ping {
         stream: u64,
     },
-    /// An action of a caller. The second number identifies its process.
+    /// A caller action, with the caller's index and process generation.
     Caller(usize, u64, CallerAction),
     Actor(Node),
     Fault,
     Operator,
     /// A step of a rolling update.
     Roll,
-    /// Calls are reported, for the analysis of rollouts.
+    /// Sends a synthetic load report for canary analysis.
     ReportRequests,
-    /// An operator's request about a rollout.
+    /// Sends the operator's next rollout request.
     RequestRollout,
 }
 
@@ -123,28 +122,30 @@ pub(crate) struct World {
     pub(crate) ledger: Ledger,
     pub(crate) keepalives: KeepaliveLog,
     pub(crate) counts: Counts,
-    /// The kinds of failures in this run, one bit for each.
+    /// Bitmask of the fault kinds enabled in this run.
     pub(crate) kinds: u64,
-    /// Whether there are no failures: not yet, or not any more.
+    /// Whether fault injection is off, as it is before and after the fault phase.
     pub(crate) healed: bool,
-    /// The replica on whose disk a bit was changed.
+    /// The replica whose disk has a flipped bit.
     pub(crate) flipped: Option<ReplicaId>,
     pub(crate) operator: Operator,
     pub(crate) rolling: Rolling,
-    /// Whether rollouts change the routes, instead of scripts and rolling updates. The model of the
-    /// scripts does not know the moves of the leader.
+    /// Whether rollouts drive route changes instead of scripts and rolling updates. They can't be
+    /// combined, because the linearizability model doesn't cover rollout moves.
     pub(crate) has_rollouts: bool,
-    /// Whether all rollouts have reached an answer after the last failure.
+    /// Whether all rollouts have settled after the fault phase.
     pub(crate) are_rollouts_over: bool,
-    /// Whether the first caller makes many calls.
+    /// Whether the first caller sends requests at a higher rate.
     pub(crate) is_busy: bool,
     /// Whether the replicas replace a registry that lost its data.
     replaces_lost: bool,
 }
 
 impl World {
-    /// Creates the world of a seed. `target_bug` is the bug whose size of cluster and kinds of failures
-    /// it gets. Only `planted` is in its code.
+    /// Creates the world for a seed.
+    ///
+    /// `target_bug` selects a cluster size and faults that can expose a bug, while `planted`
+    /// actually injects it. Setting only `target_bug` runs the same scenario without the bug.
     pub(crate) fn new(
         seed: u64,
         target_bug: Option<PlantedBug>,
@@ -152,7 +153,7 @@ impl World {
     ) -> Self {
         let mut rng = SimRng::new(seed);
         let replicas = match target_bug {
-            // In a cluster, another replica leads after a long pause.
+            // With more replicas, a long pause would just elect a new leader.
             Some(PlantedBug::PausesCount) => 1,
             _ => [3, 3, 3, 3, 3, 3, 1, 5][rng.index(8)],
         };
@@ -170,7 +171,7 @@ impl World {
             trailing_entries: rng.between(0, 12),
             leases: LeaseSettings {
                 mass_expiry_hold: Duration::from_millis(rng.between(2_000, 6_000)),
-                // Simulated instances are not asked for an early keepalive.
+                // Effectively disabled, since early keepalive requests aren't simulated.
                 address_grace: Duration::from_secs(600),
                 ..LeaseSettings::default()
             },
@@ -180,8 +181,7 @@ impl World {
             seed.is_multiple_of(ROLLOUTS_EVERY),
             PlantedBug::needs_rollouts,
         );
-        // Some planted bugs show only with certain failures. All runs that search for them have
-        // these failures.
+        // Always enable the faults that the target bug needs in order to manifest.
         let always = match target_bug {
             Some(PlantedBug::DisksUnchecked) => 1 << MEMBERS | 1 << LOST_DISKS,
             Some(PlantedBug::DarkGroupsUnused) => 1 << ROLLING,
@@ -190,7 +190,7 @@ impl World {
             _ if has_rollouts => 1 << CRASHES,
             _ => 0,
         };
-        // The longest pause of scripts between two requests, in milliseconds.
+        // Maximum idle time between a script's requests, in milliseconds.
         let rest = [0, 0, 1_500, 5_000][rng.index(4)];
         let services = SERVICES.map(|name| ServiceName::parse(name).expect("a name"));
         let machines = (1..=replicas).map(|id| ReplicaMachine::new(ReplicaId(id), &mut rng));
@@ -302,7 +302,7 @@ impl World {
         self.event_queue.insert((time, self.moment), event);
     }
 
-    /// Starts the scripts and the callers. Returns the model of the routes at this time.
+    /// Starts the operator, scripts and callers, and returns the initial route model.
     pub(crate) fn begin(&mut self) -> Model {
         self.start_operator();
         if self.has_rollouts {
@@ -351,8 +351,7 @@ impl World {
         Ok(())
     }
 
-    /// Drops the packets that are on their way to a replica. A connection ends with its process, so
-    /// a new process gets nothing that was sent before its start.
+    /// Drops packets in flight to a restarting replica, since connections don't outlive a process.
     pub(crate) fn drop_packets_to(&mut self, replica: ReplicaId) {
         let node = Node::Replica(replica);
         self.event_queue
@@ -429,7 +428,7 @@ impl World {
         }
     }
 
-    /// The index of the paused replica that an event must wait for. `None` if it need not wait.
+    /// Returns the machine index of the event's replica if it's paused and must queue the event.
     fn paused(&self, event: &Event) -> Option<usize> {
         let replica = match event {
             Event::Tick { replica, .. } | Event::CheckLeases { replica, .. } => *replica,
@@ -447,11 +446,11 @@ impl World {
         };
         let place = machine_index(replica);
         let machine = &self.machines[place];
-        // An event that arrives at the moment of the resume comes after those that wait.
+        // Preserve ordering by queuing until the inbox has drained, even if the pause just ended.
         (machine.paused_until > self.now || !machine.inbox.is_empty()).then_some(place)
     }
 
-    /// Records a keepalive that reached the current leader. It counts from now on, even if the
+    /// Records a keepalive that reached the current leader. It counts on arrival, even if the
     /// leader is paused.
     pub(crate) fn record_keepalive(&mut self, event: &Event) {
         let Event::Arrive {
@@ -471,8 +470,8 @@ impl World {
         }
     }
 
-    /// The current leader: the one with the latest term, if several replicas believe that they
-    /// lead.
+    /// Returns the current leader, preferring the highest term if several replicas claim
+    /// leadership.
     pub(crate) fn current_leader(&self) -> Option<ReplicaId> {
         let hosts = self
             .machines
@@ -502,8 +501,8 @@ impl World {
                     && index <= instance.requested_after
                 {
                     return Err(format!(
-                        "instance {number} asked when the outcome of entry {} was known, and was \
-                         told that it was done at {index}",
+                        "instance {number} sent a command after index {} was acknowledged, but \
+                         it was reported as applied at {index}",
                         instance.requested_after
                     ));
                 }
@@ -541,7 +540,7 @@ impl World {
         Ok(())
     }
 
-    /// The answer of a machine on which no process runs, and its receiver.
+    /// Returns the recipient and packet for a "connection refused" response if the replica is down.
     fn connection_refused(&self, replica: ReplicaId, packet: &Packet) -> Option<(Node, Packet)> {
         let is_off = self.machines[machine_index(replica)].host.is_none();
         match packet {
@@ -576,7 +575,7 @@ impl World {
         Ok(())
     }
 
-    /// Tells the callers if the process of an instance has ended, once.
+    /// Notifies callers the first time an instance is found to have exited.
     pub(crate) fn detect_instance_exit(&mut self, number: usize) {
         let instance = &mut self.fleet[number];
         if instance.is_dead() && !std::mem::replace(&mut instance.is_noticed, true) {

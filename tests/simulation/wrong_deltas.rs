@@ -1,30 +1,31 @@
-//! Deltas that do not fit the view of a caller, as if the replica had made an error.
+//! Corrupts view deltas to simulate a buggy replica.
 
 use trimtab_client_core::watch::received_view::ReceivedView;
-use trimtab_proto::v1::watch_response::Kind as Said;
+use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::v1::{ViewDelta, ViewUpdate, WatchResponse};
 
 use crate::planted::PlantedBug;
 use crate::world::World;
 
-/// The number of altered deltas per thousand. Streams lose and change nothing. Without altered
-/// deltas, no caller would have to ask for the whole view.
+/// How often deltas are corrupted. Streams are reliable, so nothing else would make a caller
+/// request a full view.
 const CORRUPT_DELTAS_PER_MILLE: u64 = 20;
 
 impl World {
-    /// Alters some deltas. The caller must notice it, and ask for the whole view.
+    /// Occasionally corrupts a delta, which the caller must detect and recover from with a full
+    /// view.
     pub(crate) fn maybe_corrupt_delta(&mut self, number: usize, response: &mut WatchResponse) {
-        let Some(Said::Delta(delta)) = &mut response.kind else {
+        let Some(ResponseKind::Delta(delta)) = &mut response.kind else {
             return;
         };
         let should_corrupt = self.rng.per_mille(CORRUPT_DELTAS_PER_MILLE);
         self.counts.corrupted_deltas += u64::from(should_corrupt);
         match (self.setup.planted, should_corrupt) {
-            // This delta is lost, and the caller applies the later ones all the same.
+            // Drop this delta so that later ones are applied to the wrong base.
             (Some(PlantedBug::DeltaOnWrongBase), true) => response.kind = None,
             (Some(PlantedBug::DeltaOnWrongBase), false) => {
                 if let Some(view) = self.callers[number].core.received_view(&delta.service) {
-                    response.kind = Some(Said::View(apply_unchecked(view, delta)));
+                    response.kind = Some(ResponseKind::View(apply_unchecked(view, delta)));
                 }
             }
             (_, false) => {}
@@ -38,7 +39,7 @@ impl World {
     }
 }
 
-/// Applies a delta to a view without a check that it fits.
+/// Applies a delta without verifying its base revision or digest.
 fn apply_unchecked(view: &ReceivedView, delta: &ViewDelta) -> ViewUpdate {
     let mut view = trimtab_proto::view::decode(&view.encode()).expect("a view");
     view.revision = delta.revision;

@@ -29,6 +29,7 @@ struct Block {
 /// would inherit the socket and hold the address until its `exec`.
 ///
 /// # Panics
+///
 /// Panics if no address is available.
 pub fn unused_address() -> SocketAddr {
     static OWN: Mutex<Vec<Block>> = Mutex::new(Vec::new());

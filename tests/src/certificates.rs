@@ -29,6 +29,7 @@ impl Certificates {
     /// Creates a separate certificate directory with the same CA, such as for a second region.
     ///
     /// # Panics
+    ///
     /// Panics if the CA can't be copied.
     #[must_use]
     pub fn with_same_ca(&self) -> Self {
@@ -55,6 +56,7 @@ impl Certificates {
     /// certificate on first use.
     ///
     /// # Panics
+    ///
     /// Panics if `role` is invalid or the files can't be written.
     pub fn dir_for(&self, role: &str) -> PathBuf {
         let directory = self.directory().join(role.replace('/', "-"));
@@ -68,6 +70,7 @@ impl Certificates {
     /// Issues a certificate into `directory`, replacing any existing one.
     ///
     /// # Panics
+    ///
     /// Panics if `role` is invalid or the files can't be written.
     pub fn issue(&self, role: &str, from: SystemTime, lifetime: Duration, directory: &Path) {
         let role = Role::parse(role).expect("a role");
@@ -78,6 +81,7 @@ impl Certificates {
     /// Atomically replaces the trust bundle in `directory` with the given CAs.
     ///
     /// # Panics
+    ///
     /// Panics if the bundle can't be written.
     pub fn trust(directory: &Path, certificates: &[&Certificates]) {
         let ca = |certificates: &&Certificates| {
@@ -91,6 +95,7 @@ impl Certificates {
     /// Loads a role's credentials.
     ///
     /// # Panics
+    ///
     /// Panics if [`Certificates::dir_for`] does.
     pub fn credentials(&self, role: &str) -> Credentials {
         Credentials::load(&self.dir_for(role), GRACE_MAX).expect("valid files")

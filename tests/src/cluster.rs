@@ -53,6 +53,7 @@ impl Cluster {
     /// Starts `size` replicas with default [`Harness`] settings and waits until they're ready.
     ///
     /// # Panics
+    ///
     /// Panics if a replica fails to start.
     pub async fn start(size: u64) -> Cluster {
         Harness::replicas(size).start().await
@@ -61,6 +62,7 @@ impl Cluster {
     /// Like [`Cluster::start`], but with mTLS. [`Cluster::operator`] uses an operator certificate.
     ///
     /// # Panics
+    ///
     /// Panics if a replica fails to start.
     pub async fn start_secure(size: u64) -> Cluster {
         Harness::replicas(size).tls().start().await
@@ -115,6 +117,7 @@ impl Cluster {
     /// Shuts a replica down gracefully, as SIGTERM would.
     ///
     /// # Panics
+    ///
     /// Panics if the replica isn't running.
     pub async fn stop(&mut self, id: u64) {
         let node = self.running.remove(&id).expect("the replica runs");
@@ -124,6 +127,7 @@ impl Cluster {
     /// Deletes a stopped replica's data.
     ///
     /// # Panics
+    ///
     /// Panics if the replica is running or its directory can't be removed.
     pub fn destroy(&self, id: u64) {
         assert!(!self.running.contains_key(&id), "the replica still runs");
@@ -133,6 +137,7 @@ impl Cluster {
     /// Reserves an address for a replica that will be started later.
     ///
     /// # Panics
+    ///
     /// Panics if no address is available.
     pub fn reserve(&mut self, id: u64) -> SocketAddr {
         let address = unused_address();
@@ -143,6 +148,7 @@ impl Cluster {
     /// Starts an empty replica, adds it as a learner and waits until it's ready.
     ///
     /// # Panics
+    ///
     /// Panics if the cluster rejects the replica or it has no address (see [`Cluster::reserve`]).
     pub async fn join(&mut self, id: u64) {
         let config = self.join_config(id);
@@ -188,6 +194,7 @@ impl Cluster {
     /// Waits for a replica to exit on its own, and returns the reason.
     ///
     /// # Panics
+    ///
     /// Panics if the replica isn't running.
     pub async fn wait_for_exit(&mut self, id: u64) -> String {
         let node = self.running.remove(&id).expect("the replica runs");
@@ -199,6 +206,7 @@ impl Cluster {
     /// Restarts a stopped replica with the same address and data directory.
     ///
     /// # Panics
+    ///
     /// Panics if the replica fails to start.
     pub async fn restart(&mut self, id: u64) {
         // A child forked by another test may hold a copy of the old listener until its `exec`.
@@ -218,6 +226,7 @@ impl Cluster {
     /// Waits until every running replica is ready.
     ///
     /// # Panics
+    ///
     /// Panics if a replica has failed.
     pub async fn wait_until_all_ready(&self) {
         for node in self.running.values() {
@@ -256,6 +265,7 @@ impl Cluster {
     /// Returns the cluster's certificates.
     ///
     /// # Panics
+    ///
     /// Panics if TLS is disabled.
     pub fn certificates(&self) -> &Certificates {
         self.harness
@@ -272,6 +282,7 @@ impl Cluster {
     /// Returns a replica's xDS address, which changes on every restart.
     ///
     /// # Panics
+    ///
     /// Panics if the replica isn't running.
     pub fn xds_address(&self, id: u64) -> SocketAddr {
         let address = self.running[&id].listeners().xds;
@@ -293,6 +304,7 @@ impl Cluster {
     /// Returns a channel to one replica, authenticated as a role such as `service/catalog`.
     ///
     /// # Panics
+    ///
     /// Panics if TLS is disabled.
     pub fn channel_as(&self, id: u64, role: &str) -> Channel {
         self.endpoint(id)
@@ -336,6 +348,7 @@ impl Cluster {
     /// Nothing listens on its address, and its 10-minute lease outlasts a test without keepalives.
     ///
     /// # Panics
+    ///
     /// Panics if the registration is rejected.
     pub async fn register(
         &self,
@@ -351,6 +364,7 @@ impl Cluster {
     /// Like [`Cluster::register`], but with an explicit address.
     ///
     /// # Panics
+    ///
     /// Panics if the registration is rejected.
     pub async fn register_at(
         &self,
@@ -381,6 +395,7 @@ impl Cluster {
     /// Fetches the status of every replica from replica `id`.
     ///
     /// # Panics
+    ///
     /// Panics if the request fails.
     pub async fn status(&self, id: u64) -> Vec<ReplicaStatus> {
         let response = ClusterClient::new(self.channel(id))
@@ -395,6 +410,7 @@ impl Cluster {
     /// Waits for a leader and returns its ID.
     ///
     /// # Panics
+    ///
     /// Panics if no leader is elected in time.
     pub async fn leader(&self) -> u64 {
         let request = *self.running.keys().next().expect("a running replica");

@@ -13,6 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Calls `poll` until its result satisfies `is_done`, and returns that result.
 ///
 /// # Panics
+///
 /// Panics if [`WAIT_TIMEOUT`] elapses, reporting `description` and the last result.
 pub async fn eventually<T: Debug>(
     description: &str,
@@ -36,6 +37,7 @@ pub async fn eventually<T: Debug>(
 /// Waits until `condition` is true.
 ///
 /// # Panics
+///
 /// Panics if [`WAIT_TIMEOUT`] elapses, reporting `description`.
 pub async fn until(description: &str, mut condition: impl FnMut() -> bool) {
     eventually(description, async || condition(), |is_true| *is_true).await;
@@ -44,6 +46,7 @@ pub async fn until(description: &str, mut condition: impl FnMut() -> bool) {
 /// Blocks the current thread until `poll` returns a value.
 ///
 /// # Panics
+///
 /// Panics if [`WAIT_TIMEOUT`] elapses, reporting `description`.
 pub fn wait_until<T>(description: &str, poll: impl FnMut() -> Option<T>) -> T {
     wait_at_most(WAIT_TIMEOUT, poll)
@@ -67,6 +70,7 @@ pub fn wait_at_most<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -
 /// Awaits `future` without letting Tokio's paused clock skip ahead while it waits for I/O.
 ///
 /// # Panics
+///
 /// Panics if [`WAIT_TIMEOUT`] elapses in real time, reporting `description`.
 pub async fn without_auto_advance<T>(description: &str, future: impl Future<Output = T>) -> T {
     // Tokio doesn't advance the clock while a blocking task is running.

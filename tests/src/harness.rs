@@ -43,6 +43,7 @@ impl Harness {
     /// Use a single replica unless the test covers interaction between replicas.
     ///
     /// # Panics
+    ///
     /// Panics if a temporary directory can't be created.
     pub fn replicas(count: u64) -> Self {
         Self::at((0..count).map(|_| unused_address()))
@@ -51,6 +52,7 @@ impl Harness {
     /// Configures one replica per address, with IDs starting at 1.
     ///
     /// # Panics
+    ///
     /// Panics if a temporary directory can't be created.
     pub fn at(addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
         let temporary = TempDir::new().expect("a temporary directory");
@@ -118,6 +120,7 @@ impl Harness {
     /// Starts the replicas in-process and waits until they're ready.
     ///
     /// # Panics
+    ///
     /// Panics if a replica fails to start.
     pub async fn start(self) -> Cluster {
         Cluster::new(self.with_hosts()).await
@@ -126,6 +129,7 @@ impl Harness {
     /// Starts the replicas as subprocesses and waits until they're ready.
     ///
     /// # Panics
+    ///
     /// Panics if a replica fails to start.
     pub fn spawn(self, binary: impl AsRef<Path>) -> Registry {
         let mut registry = self.prepare(binary);
@@ -183,6 +187,7 @@ impl Harness {
 /// Returns a single-replica configuration, for tests that set up their own data directory.
 ///
 /// # Panics
+///
 /// Panics if the configuration is invalid.
 pub fn config_at(address: SocketAddr, data_dir: &Path) -> Config {
     config(vec![

@@ -60,6 +60,7 @@ impl Instance {
     /// Starts an instance on an unused loopback address.
     ///
     /// # Panics
+    ///
     /// Panics if no address is available.
     pub fn start(group: &str, id: &str) -> Instance {
         Instance::start_at(&unused_address().to_string(), group, id)
@@ -68,6 +69,7 @@ impl Instance {
     /// Starts an instance at `address`, waiting for any previous server to release it.
     ///
     /// # Panics
+    ///
     /// Panics if the address can't be bound in time.
     pub fn start_at(address: &str, group: &str, id: &str) -> Instance {
         let state = Arc::new(State::default());
@@ -95,6 +97,7 @@ impl Instance {
     /// Starts `count` instances named `GROUP-0`, `GROUP-1` and so on.
     ///
     /// # Panics
+    ///
     /// Panics if there aren't enough addresses available.
     pub fn start_group(group: &str, count: usize) -> Vec<Instance> {
         let ids = (0..count).map(|number| format!("{group}-{number}"));

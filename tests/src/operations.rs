@@ -12,6 +12,7 @@ impl Cluster {
     /// Force-sets a service's weights in basis points, waits for acks and returns the revision.
     ///
     /// # Panics
+    ///
     /// Panics if the change is rejected.
     pub async fn shift(&self, service: &str, weights: &[(&str, u32)]) -> u64 {
         let weights = weights
@@ -38,6 +39,7 @@ impl Cluster {
     /// Replaces a service's rules and waits for acks.
     ///
     /// # Panics
+    ///
     /// Panics if the change is rejected.
     pub async fn set_rules(&self, service: &str, rules: Vec<Rule>) {
         let shifts = [ServiceShift {
@@ -56,6 +58,7 @@ impl Cluster {
     /// Drains an instance, undrains it or sets its capacity, then waits for acks.
     ///
     /// # Panics
+    ///
     /// Panics if the change is rejected.
     pub async fn adjust(&self, service: &str, instance: &str, adjustment: Adjustment) {
         let adjustment = InstanceAdjustment {

@@ -39,6 +39,7 @@ pub fn user_command(program: impl AsRef<OsStr>, arguments: &[&str]) -> Command {
 /// `cargo test` builds the examples unless it's run with `--test`.
 ///
 /// # Panics
+///
 /// Panics if the test binary isn't in a Cargo target directory.
 pub fn example(name: &str) -> Command {
     // Cargo builds tests in `target/*/deps`, and examples in `target/*/examples`.
@@ -59,6 +60,7 @@ pub fn clear_trimtab_env(command: &mut Command) {
 /// Opens `NAME.log` in `directory` for appending.
 ///
 /// # Panics
+///
 /// Panics if the file can't be opened.
 pub fn log_file(name: &str, directory: &Path) -> File {
     let path = directory.join(format!("{name}.log"));
@@ -81,6 +83,7 @@ impl CommandOutput {
     /// Decodes a command's output.
     ///
     /// # Panics
+    ///
     /// Panics if the output isn't UTF-8.
     pub fn new(output: Output) -> Self {
         Self {
@@ -93,6 +96,7 @@ impl CommandOutput {
     /// Parses stdout as JSON.
     ///
     /// # Panics
+    ///
     /// Panics if the command failed or stdout isn't valid JSON.
     pub fn json(&self) -> Value {
         assert_eq!(self.code, Some(0), "{}{}", self.stdout, self.stderr);
@@ -102,6 +106,7 @@ impl CommandOutput {
     /// Asserts that a command run with `--output json` failed, and returns its `error` object.
     ///
     /// # Panics
+    ///
     /// If the exit code or reason differs, or the last line on stderr is not a JSON error.
     #[track_caller]
     pub fn assert_error(&self, code: i32, reason: &str) -> Value {
@@ -132,6 +137,7 @@ impl Process {
     /// stdout to `on_line`.
     ///
     /// # Panics
+    ///
     /// Panics if the process can't be spawned.
     pub fn start(
         name: &str,
@@ -146,6 +152,7 @@ impl Process {
     /// Like [`Process::start`], but leaves stderr as configured on `command`.
     ///
     /// # Panics
+    ///
     /// Panics if the process can't be spawned.
     pub fn start_with_stderr(
         name: &str,
@@ -172,6 +179,7 @@ impl Process {
     /// Its stderr is captured with the test's output, so it's only shown on failure.
     ///
     /// # Panics
+    ///
     /// Panics if the process can't be spawned.
     #[allow(clippy::print_stderr, reason = "the test harness captures this macro")]
     pub fn start_with_lines(name: &str, mut command: Command) -> Process {
@@ -191,6 +199,7 @@ impl Process {
     /// Like [`Process::start_with_lines`], but leaves stderr as configured on `command`.
     ///
     /// # Panics
+    ///
     /// Panics if the process can't be spawned.
     pub fn start_with_lines_and_stderr(name: &str, command: Command) -> Process {
         let (sender, lines) = channel();
@@ -205,6 +214,7 @@ impl Process {
     /// Waits for the next line of stdout.
     ///
     /// # Panics
+    ///
     /// Panics if no line arrives in time, or stdout is being passed to a callback instead.
     pub fn line(&self) -> String {
         let lines = self
@@ -227,6 +237,7 @@ impl Process {
     /// children ignore SIGINT.
     ///
     /// # Panics
+    ///
     /// Panics if the process has already been reaped.
     pub fn signal(&self, signal: Signal) {
         let id = i32::try_from(self.id()).ok().and_then(Pid::from_raw);
@@ -256,6 +267,7 @@ impl Process {
     /// Sends SIGTERM, waits for the process to exit and returns its exit code.
     ///
     /// # Panics
+    ///
     /// Panics if the process doesn't exit in time.
     pub fn terminate(mut self) -> Option<i32> {
         self.signal(Signal::TERM);
@@ -265,6 +277,7 @@ impl Process {
     /// Writes a line to stdin.
     ///
     /// # Panics
+    ///
     /// Panics if stdin is closed.
     pub fn send_line(&self, line: &str) {
         let mut stdin = self.stdin.as_ref().expect("an open stdin");
@@ -280,6 +293,7 @@ impl Process {
     /// Returns the exit status, or `None` if the process is still running.
     ///
     /// # Panics
+    ///
     /// Panics if the status can't be queried.
     pub fn status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("the status of a child")
@@ -288,6 +302,7 @@ impl Process {
     /// Waits for the process to exit and for its stdout to be fully read.
     ///
     /// # Panics
+    ///
     /// Panics if the process doesn't exit in time.
     pub fn wait(&mut self) -> ExitStatus {
         let what = format!("{} to exit", self.name);

@@ -22,6 +22,7 @@ impl Server {
     /// connections to `serve`.
     ///
     /// # Panics
+    ///
     /// Panics if the address can't be bound in time.
     pub fn start<F, E>(address: &str, serve: impl FnOnce(TcpIncoming) -> F) -> Server
     where
@@ -36,6 +37,7 @@ impl Server {
     /// Like [`Server::start`], but passes the listener itself to `serve`.
     ///
     /// # Panics
+    ///
     /// Panics if the address can't be bound in time.
     pub fn with_listener<F, E>(address: &str, serve: impl FnOnce(TcpListener) -> F) -> Server
     where
@@ -69,6 +71,7 @@ impl Server {
     /// Kills the server, aborting in-flight requests and closing all connections before returning.
     ///
     /// # Panics
+    ///
     /// Panics if the runtime fails to shut down.
     pub fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {

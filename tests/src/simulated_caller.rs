@@ -64,6 +64,7 @@ impl Caller {
     /// be empty.
     ///
     /// # Errors
+    ///
     /// Returns an error if the ID or a name is invalid.
     pub fn new(id: &str, zone: &str, services: &[&str], replicas: usize) -> Result<Self, Error> {
         let info = CallerInfo {
@@ -137,6 +138,7 @@ impl Caller {
     /// `open_for` is the time since the stream was opened.
     ///
     /// # Errors
+    ///
     /// If the stream must be closed, returns the backoff before connecting to the next replica.
     pub fn on_response(
         &mut self,
@@ -162,6 +164,7 @@ impl Caller {
     /// Handles any expired stream timers.
     ///
     /// # Errors
+    ///
     /// See [`Caller::on_response`].
     pub fn on_timeout(&mut self, open_for: Duration, rng: &mut impl Rng) -> Result<(), Duration> {
         let Some(protocol) = &mut self.protocol else {

@@ -20,6 +20,7 @@ pub type Catalog = CatalogClient<Balancer>;
 /// Sends a single request.
 ///
 /// # Errors
+///
 /// Returns the gRPC status if the request fails.
 pub async fn get(catalog: &Catalog, item_id: u64) -> Result<GetItemResponse, Status> {
     let response = catalog.clone().get_item(GetItemRequest { item_id }).await?;
@@ -76,6 +77,7 @@ impl Traffic {
     /// Waits for the given number of additional requests to complete.
     ///
     /// # Panics
+    ///
     /// Panics if they don't complete in time.
     pub async fn wait_for_progress(&self, requests: u64) {
         let enough = self.ended() + requests;
@@ -86,6 +88,7 @@ impl Traffic {
     /// Waits for the next successful response from `group`.
     ///
     /// # Panics
+    ///
     /// Panics if none arrives in time.
     pub async fn wait_for_group(&self, group: &str) {
         let before = self.served_by(group);
@@ -96,6 +99,7 @@ impl Traffic {
     /// Stops the traffic and returns the request count and any errors.
     ///
     /// # Panics
+    ///
     /// Panics if one of the tasks panicked.
     pub async fn end(self) -> (u64, Vec<String>) {
         self.counts.stop.store(true, Ordering::SeqCst);
@@ -109,6 +113,7 @@ impl Traffic {
     /// Stops the traffic.
     ///
     /// # Panics
+    ///
     /// Panics if any request failed.
     pub async fn stop_and_assert_no_failures(self) {
         let (requests, failures) = self.end().await;

@@ -26,6 +26,7 @@ impl Watch {
     /// Opens a stream to a replica with the given caller ID.
     ///
     /// # Panics
+    ///
     /// Panics if the replica doesn't respond with `Welcome`.
     pub async fn open(cluster: &Cluster, replica: u64, caller: &str) -> Watch {
         Watch::open_with_welcome(cluster, replica, caller).await.0
@@ -34,6 +35,7 @@ impl Watch {
     /// Like [`Watch::open`], but also returns the `Welcome` message.
     ///
     /// # Panics
+    ///
     /// Panics if the replica doesn't respond with `Welcome`.
     pub async fn open_with_welcome(
         cluster: &Cluster,
@@ -46,6 +48,7 @@ impl Watch {
     /// Like [`Watch::open_with_welcome`], but uses the given gRPC client.
     ///
     /// # Panics
+    ///
     /// Panics if the replica doesn't respond with `Welcome`.
     pub async fn open_with(mut client: DiscoveryClient<Channel>, caller: &str) -> (Watch, Welcome) {
         let (requests, receiver) = mpsc::channel(16);
@@ -73,6 +76,7 @@ impl Watch {
     /// Sends a message.
     ///
     /// # Panics
+    ///
     /// Panics if the stream is closed.
     pub async fn send(&self, kind: RequestKind) {
         let request = WatchRequest { kind: Some(kind) };
@@ -85,6 +89,7 @@ impl Watch {
     /// Subscribes to a service. `known` is the view that the caller already has.
     ///
     /// # Panics
+    ///
     /// Panics if the stream is closed.
     pub async fn subscribe(&self, service: &str, known: Option<&ViewUpdate>) {
         self.send(RequestKind::Subscribe(Subscribe {
@@ -99,6 +104,7 @@ impl Watch {
     /// Acknowledges a revision.
     ///
     /// # Panics
+    ///
     /// Panics if the stream is closed.
     pub async fn ack(&self, service: &str, revision: u64) {
         self.send(RequestKind::Ack(Ack {
@@ -118,6 +124,7 @@ impl Watch {
     /// Returns the next message, or the error that terminated the stream.
     ///
     /// # Panics
+    ///
     /// Panics if nothing arrives in time.
     pub async fn next_result(&mut self) -> Result<WatchResponse, Status> {
         let response = tokio::time::timeout(WAIT_TIMEOUT, self.responses.next()).await;
@@ -129,6 +136,7 @@ impl Watch {
     /// Returns the next message.
     ///
     /// # Panics
+    ///
     /// Panics if the stream fails or nothing arrives in time.
     pub async fn next_response(&mut self) -> WatchResponse {
         self.next_result().await.expect("no error")
@@ -139,6 +147,7 @@ impl Watch {
     /// Staleness updates can arrive at any time, since a busy replica may briefly lose its leader.
     ///
     /// # Panics
+    ///
     /// Panics if the stream fails or nothing arrives in time.
     pub async fn next(&mut self) -> ResponseKind {
         loop {
@@ -152,12 +161,13 @@ impl Watch {
     /// Waits for an update in which `possibly_stale` has the given value.
     ///
     /// # Panics
+    ///
     /// Panics if a message with a payload arrives first.
-    pub async fn wait_for_possibly_stale(&mut self, is_cut_off: bool) {
+    pub async fn wait_for_possibly_stale(&mut self, expected: bool) {
         loop {
             let reported = self.next_response().await;
             assert_eq!(reported.kind, None);
-            if reported.possibly_stale == is_cut_off {
+            if reported.possibly_stale == expected {
                 return;
             }
         }
@@ -166,6 +176,7 @@ impl Watch {
     /// Subscribes to a service and waits for a view with the given number of instances.
     ///
     /// # Panics
+    ///
     /// Panics if no such view arrives in time.
     pub async fn follow(&mut self, service: &str, instances: usize) -> ViewUpdate {
         self.subscribe(service, None).await;
@@ -182,6 +193,7 @@ impl Watch {
     /// Returns the next view, both encoded and decoded.
     ///
     /// # Panics
+    ///
     /// Panics if the next message isn't a view.
     pub async fn next_view(&mut self) -> (ViewUpdate, View) {
         match self.next().await {

@@ -1,4 +1,4 @@
-//! Checks that links between pages lead to existing files and headings.
+//! Checks that documentation links point to existing files and headings.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::{files, root};
 
-/// The text before and after the target of a link or a picture, in Markdown and in HTML.
+/// Delimiters around link and image targets in Markdown and HTML.
 const LINKS: &[(&str, char)] = &[
     ("](", ')'),
     ("href=\"", '"'),
@@ -15,7 +15,7 @@ const LINKS: &[(&str, char)] = &[
 ];
 
 #[test]
-fn links_lead_to_files_and_headings() {
+fn links_resolve_to_files_and_headings() {
     let mut broken = Vec::new();
     let mut checked = 0;
     for (page, text) in texts(&[".md"]) {
@@ -40,10 +40,10 @@ fn links_lead_to_files_and_headings() {
     assert!(checked > 50, "{checked} links");
 }
 
-/// Comments and messages name a page by its path from the root of the project, such as
+/// Comments and messages refer to pages by their path from the repository root, such as
 /// docs/reference/limits.md.
 #[test]
-fn pages_named_in_the_source_exist() {
+fn pages_referenced_in_source_exist() {
     let is_of_path = |letter: char| letter.is_ascii_alphanumeric() || "/_-.".contains(letter);
     let mut missing = Vec::new();
     for (file, text) in texts(&[".rs", ".proto", ".md"]) {
@@ -58,7 +58,7 @@ fn pages_named_in_the_source_exist() {
     assert!(missing.is_empty(), "no such pages: {missing:#?}");
 }
 
-/// The path and the text of all files whose names end with one of `suffixes`.
+/// Returns the path and contents of every file whose name ends with one of `suffixes`.
 fn texts(suffixes: &[&str]) -> Vec<(PathBuf, String)> {
     let mut paths = Vec::new();
     for suffix in suffixes {
@@ -71,12 +71,12 @@ fn texts(suffixes: &[&str]) -> Vec<(PathBuf, String)> {
     paths.into_iter().map(read).collect()
 }
 
-/// A page without its code blocks.
+/// Strips fenced code blocks from a page.
 fn without_blocks(page: &str) -> String {
     page.split("```").step_by(2).collect()
 }
 
-/// Whether a page has a heading with this anchor. GitHub numbers headings with the same text.
+/// Returns whether a page has a heading with this anchor, numbering duplicates as GitHub does.
 fn has_heading(page: &Path, anchor: &str) -> bool {
     let text = without_blocks(&fs::read_to_string(page).expect("a page"));
     let mut seen = BTreeMap::new();
@@ -93,7 +93,7 @@ fn has_heading(page: &Path, anchor: &str) -> bool {
         })
 }
 
-/// The anchor that GitHub gives to a heading.
+/// Returns the anchor that GitHub generates for a heading.
 fn anchor_of(heading: &str) -> String {
     let kept = |letter: &char| letter.is_alphanumeric() || " -_".contains(*letter);
     let kept = heading.chars().filter(kept).collect::<String>();

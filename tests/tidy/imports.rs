@@ -1,10 +1,10 @@
-//! Checks that imports between modules go in one direction. ARCHITECTURE.md describes this order.
+//! Enforces the module layering described in ARCHITECTURE.md.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The modules of the server, one tier per line. A module may import modules of its own tier and of
-/// later tiers.
+/// The server's module tiers, from top to bottom. A module may only import from its own tier or a
+/// lower one.
 const SERVER: &[&[&str]] = &[
     &["node"],
     &["config"],
@@ -38,7 +38,7 @@ const SERVER: &[&[&str]] = &[
     ],
 ];
 
-/// The modules of the state machine, in the same order.
+/// The state machine's module tiers.
 const REGISTRY: &[&[&str]] = &[
     &["encoding"],
     &["apply"],
@@ -75,7 +75,7 @@ const REGISTRY: &[&[&str]] = &[
     &["plural"],
 ];
 
-/// The modules of the client, in the same order.
+/// The client's module tiers.
 const CLIENT: &[&[&str]] = &[
     &["client"],
     &["http_client", "instance"],
@@ -91,7 +91,7 @@ const CLIENT: &[&[&str]] = &[
     &["tls"],
 ];
 
-/// The modules of the client's part without I/O, in the same order.
+/// The module tiers of the client's I/O-free core.
 const CLIENT_CORE: &[&[&str]] = &[
     &["explain", "watch"],
     &["balance"],
@@ -104,25 +104,25 @@ const CLIENT_CORE: &[&[&str]] = &[
         "sticky",
         "caller_info",
         "outcome",
-        "traits",
+        "response_features",
     ],
 ];
 
 #[test]
-fn modules_of_the_server_import_in_one_direction() {
+fn server_imports_follow_layering() {
     let found = import_violations(&super::root().join("server/src"), SERVER);
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
 #[test]
-fn modules_of_the_state_machine_import_in_one_direction() {
+fn state_machine_imports_follow_layering() {
     let found = import_violations(&super::root().join("server/registry/src"), REGISTRY);
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
-/// A module without a tier could import everything.
+/// A module without a tier would escape the layering check.
 #[test]
-fn each_module_of_the_server_has_a_tier() {
+fn every_server_module_has_a_tier() {
     for (folder, order) in [("server/src", SERVER), ("server/registry/src", REGISTRY)] {
         let source = super::root().join(folder);
         let mut files = Vec::new();
@@ -135,7 +135,7 @@ fn each_module_of_the_server_has_a_tier() {
 }
 
 #[test]
-fn modules_of_the_client_import_in_one_direction() {
+fn client_imports_follow_layering() {
     let mut found = import_violations(&super::root().join("client/src"), CLIENT);
     found.extend(import_violations(
         &super::root().join("client/core/src"),
@@ -145,7 +145,7 @@ fn modules_of_the_client_import_in_one_direction() {
 }
 
 #[test]
-fn import_against_the_order_is_found() {
+fn layering_violations_are_detected() {
     let order: &[&[&str]] = &[&["api", "bootstrap"], &["raft"], &["raft::storage"]];
     let wrong = |module: &str, source| imports_against(order, module, source);
     assert_eq!(wrong("raft::log", "use crate::api::dns;"), ["api::dns"]);
@@ -162,8 +162,7 @@ fn import_against_the_order_is_found() {
     assert_eq!(wrong("api", allowed), [""; 0]);
 }
 
-/// The imports in files below `source` that violate `order`, one per entry. Test modules may import
-/// everything.
+/// Returns a message for each import under `source` that violates `order`. Test modules are exempt.
 fn import_violations(source: &Path, order: &[&[&str]]) -> Vec<String> {
     let mut files = Vec::new();
     super::files(source, ".rs", &mut files);
@@ -182,7 +181,8 @@ fn import_violations(source: &Path, order: &[&[&str]]) -> Vec<String> {
     wrong
 }
 
-/// The path of the module in a file: `api::dns` for `api/dns.rs`. Empty for the root of the crate.
+/// Returns a file's module path, such as `api::dns` for `api/dns.rs`, or an empty string for the
+/// crate root.
 fn module_path(source: &Path, file: &Path) -> String {
     let relative: PathBuf = file
         .strip_prefix(source)
@@ -210,7 +210,7 @@ fn imports_against(order: &[&[&str]], module: &str, text: &str) -> Vec<String> {
     wrong.collect()
 }
 
-/// The tier of a module: the index of the tier with the longest entry that contains the module.
+/// Returns a module's tier index, using the longest matching prefix.
 fn tier(order: &[&[&str]], module: &str) -> Option<usize> {
     let contains = |outer: &str| {
         let rest = module.strip_prefix(outer);
@@ -225,8 +225,7 @@ fn tier(order: &[&[&str]], module: &str) -> Option<usize> {
         .map(|(tier, _)| tier)
 }
 
-/// The paths that the code of `module` names with `crate::` or `super::`, relative to the root of
-/// the crate.
+/// Extracts the `crate::` and `super::` paths in `code`, resolved relative to the crate root.
 fn paths(module: &str, code: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (at, keyword) in code

@@ -1,14 +1,14 @@
-//! Rules for the source tree that lints cannot check.
+//! Source tree conventions that lints can't enforce.
 
 #![allow(
     clippy::expect_used,
     clippy::panic,
-    reason = "a test fails by panicking, and so does what sets it up"
+    reason = "tests and their helpers fail by panicking"
 )]
 
 mod docs;
 mod imports;
-// It needs the packages of the whole workspace, which `cargo test` does not download.
+// These checks need every workspace dependency, and a plain `cargo test` doesn't download them all.
 #[cfg(feature = "full")]
 mod packages;
 
@@ -20,8 +20,8 @@ fn root() -> PathBuf {
     tests.parent().expect("the project's root").to_owned()
 }
 
-/// Adds all files below `directory` whose names end with `suffix` to `found`. Skips hidden files,
-/// `target` and generated code.
+/// Recursively collects files whose names end with `suffix`, skipping hidden files, `target` and
+/// generated code.
 fn files(directory: &Path, suffix: &str, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("readable") {
         let path = entry.expect("readable").path();
@@ -47,8 +47,8 @@ fn sources() -> Vec<PathBuf> {
 }
 
 #[test]
-fn every_file_says_first_what_it_is_for() {
-    let silent: Vec<PathBuf> = sources()
+fn every_file_starts_with_module_docs() {
+    let undocumented: Vec<PathBuf> = sources()
         .into_iter()
         .filter(|path| {
             !fs::read_to_string(path)
@@ -57,14 +57,14 @@ fn every_file_says_first_what_it_is_for() {
         })
         .collect();
     assert!(
-        silent.is_empty(),
-        "these files do not start with a `//!` line: {silent:#?}"
+        undocumented.is_empty(),
+        "these files do not start with a `//!` line: {undocumented:#?}"
     );
 }
 
-/// rustfmt wraps only code.
+/// rustfmt doesn't wrap comments.
 #[test]
-fn comments_are_not_wider_than_code() {
+fn comments_fit_in_100_columns() {
     let mut wide = Vec::new();
     for path in sources() {
         let text = fs::read_to_string(&path).expect("readable");
@@ -89,8 +89,8 @@ fn neither_protoc_nor_rust_protobuf_is_needed() {
         .filter_map(|package| package.strip_prefix("name = \"")?.split('"').next())
         .collect();
     assert!(published.contains(&"raft"), "no package raft in Cargo.lock");
-    // `server/third_party` replaces these crates. If a new version of raft does not accept the
-    // replacements, cargo only prints a warning.
+    // `server/third_party` patches these crates. Cargo only warns if a raft upgrade leaves the
+    // patches unused.
     for name in [
         "protobuf",
         "protobuf-build",
@@ -99,15 +99,15 @@ fn neither_protoc_nor_rust_protobuf_is_needed() {
     ] {
         assert!(
             !published.contains(&name),
-            "Cargo.lock must not have {name}"
+            "Cargo.lock must not contain {name}"
         );
     }
 }
 
-/// These crates have no sockets, async runtime or clock. A new dependency, or a feature of one,
-/// could add them.
+/// A new dependency or feature could introduce sockets, an async runtime or a clock into these
+/// crates.
 #[test]
-fn crates_without_io_depend_on_data_alone() {
+fn pure_crates_have_no_io_dependencies() {
     let registry = ["arcstr", "imbl", "prost", "thiserror", "xxhash-rust"];
     assert_eq!(dependencies("server/registry"), registry);
     assert_eq!(
@@ -139,8 +139,7 @@ fn crates_without_io_depend_on_data_alone() {
     assert_eq!(dependencies("client/core"), client_core);
 }
 
-/// The dependencies of a crate. For a dependency with features, the entry is the whole line of the
-/// manifest.
+/// Returns a crate's dependency names, or the full manifest line for any that enable features.
 fn dependencies(package: &str) -> Vec<String> {
     let manifest = fs::read_to_string(root().join(package).join("Cargo.toml"));
     let manifest = manifest.expect("readable");
@@ -154,7 +153,7 @@ fn dependencies(package: &str) -> Vec<String> {
 }
 
 #[test]
-fn versions_are_named_once() {
+fn versions_are_inherited_from_the_workspace() {
     let mut manifests = Vec::new();
     files(&root(), "Cargo.toml", &mut manifests);
     for path in manifests {
@@ -166,8 +165,8 @@ fn versions_are_named_once() {
             continue;
         }
         let manifest = fs::read_to_string(&path).expect("readable");
-        // The replacement of a published crate has the version that raft requires.
-        let stands_in = [
+        // Patched crates must declare the version that raft requires.
+        let is_patch = [
             "server/third_party/protobuf/Cargo.toml",
             "server/third_party/raft-proto/Cargo.toml",
         ]
@@ -176,7 +175,7 @@ fn versions_are_named_once() {
         let (package, dependencies) = manifest
             .split_once("\n[")
             .expect("a section after the package");
-        let versioned = (if stands_in { "" } else { package })
+        let versioned = (if is_patch { "" } else { package })
             .lines()
             .chain(dependencies.lines())
             .find(|line| line.contains("version = \"") || line.contains("{ path = \"../"));
@@ -184,18 +183,17 @@ fn versions_are_named_once() {
     }
 }
 
-/// The first line of each Rust block in the README names the source file of the block.
 #[test]
-fn the_readme_shows_code_that_is_compiled() {
+fn readme_snippets_match_compiled_code() {
     assert_shows_compiled_code("README.md");
 }
 
 #[test]
-fn the_rust_page_shows_code_that_is_compiled() {
+fn rust_guide_snippets_match_compiled_code() {
     assert_shows_compiled_code("docs/start/rust.md");
 }
 
-/// Each block of Rust begins with the name of a file, which must contain its other lines.
+/// Asserts that every Rust block on a page is an excerpt of the file named on its first line.
 fn assert_shows_compiled_code(page: &str) {
     let text = fs::read_to_string(root().join(page)).expect("readable");
     let mut blocks = 0;
@@ -220,9 +218,9 @@ fn assert_shows_compiled_code(page: &str) {
     assert!(blocks >= 2, "{page} must show a caller and an instance");
 }
 
-/// The architecture page names files by their path from the root of the project.
+/// Paths on these pages are relative to the repository root.
 #[test]
-fn architecture_page_names_files_that_exist() {
+fn paths_in_architecture_docs_exist() {
     let page = fs::read_to_string(root().join("ARCHITECTURE.md")).expect("readable");
     let page =
         page + &fs::read_to_string(root().join("docs/internals/invariants.md")).expect("readable");
@@ -239,9 +237,9 @@ fn architecture_page_names_files_that_exist() {
     assert!(paths.len() > 30, "{} paths", paths.len());
 }
 
-/// The last table of tests/README.md names the tests of each invariant.
+/// The last table in tests/README.md maps each invariant to its tests.
 #[test]
-fn tests_of_all_invariants_exist() {
+fn tests_listed_for_invariants_exist() {
     let readme = fs::read_to_string(root().join("tests/README.md")).expect("readable");
     let (_, invariants) = readme.split_once("## Invariants").expect("a section");
     let rows: Vec<&str> = invariants.lines().skip(6).collect();

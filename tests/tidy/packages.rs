@@ -1,4 +1,4 @@
-//! Checks of the dependencies: the Rust that they need, and their features.
+//! Checks dependency versions, features and minimum supported Rust versions.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,13 +8,13 @@ use serde_json::Value;
 
 use super::root;
 
-/// Cargo prefers versions that suit `rust-version`. If a requirement allows none, it locks a newer
-/// one, and only an old Rust reports that.
+/// Cargo prefers versions compatible with `rust-version`, but falls back to an incompatible one if
+/// it has to. That would only fail on an older toolchain.
 #[test]
 fn no_dependency_needs_a_newer_rust_than_the_workspace() {
     let about = cargo(&["--version", "--verbose"]);
     let host = about.lines().find_map(|line| line.strip_prefix("host: "));
-    // The build has downloaded only the packages of this platform.
+    // Only the host platform's packages have been downloaded.
     let platform = format!("--filter-platform={}", host.expect("a host"));
     let metadata = cargo(&["metadata", "--format-version=1", "--frozen", &platform]);
     let metadata: Value = serde_json::from_str(&metadata).expect("JSON");
@@ -31,11 +31,11 @@ fn no_dependency_needs_a_newer_rust_than_the_workspace() {
         .iter()
         .filter(|(_, needed)| numbers(needed) > numbers(ours));
     let newer: Vec<_> = newer.collect();
-    assert!(newer.is_empty(), "not for Rust {ours}: {newer:#?}");
+    assert!(newer.is_empty(), "incompatible with Rust {ours}: {newer:#?}");
 
     let readme = fs::read_to_string(root().join("README.md")).expect("readable");
     let named = format!("Rust {ours}");
-    assert!(readme.contains(&named), "README.md must name {named}");
+    assert!(readme.contains(&named), "README.md must mention {named}");
 }
 
 /// CI only builds the locked versions, so a published crate mustn't claim to support older ones.
@@ -67,9 +67,9 @@ fn published_crates_require_the_versions_that_are_tested() {
     }
 }
 
-/// With another feature, `cargo test` would compile a package again, and all that depend on it.
+/// If tests enabled extra features, `cargo test` would rebuild those packages and their dependents.
 #[test]
-fn tests_reuse_the_build_of_cargo_run() {
+fn cargo_test_reuses_cargo_run_artifacts() {
     let packages = |edges: &str| -> BTreeSet<String> {
         let tree = cargo(&[
             "tree",
@@ -88,14 +88,14 @@ fn tests_reuse_the_build_of_cargo_run() {
     let twice: Vec<_> = of_run.difference(&of_test).collect();
     assert!(
         twice.is_empty(),
-        "add their other features to tests/Cargo.toml: {twice:#?}"
+        "add these packages' test-only features to tests/Cargo.toml: {twice:#?}"
     );
 }
 
-/// rustls panics in a program that has two providers and installs none. So the client crate must
-/// enable only the provider that its user has chosen.
+/// rustls panics if two crypto providers are enabled and neither is installed as the default, so
+/// the client must only enable the one that the user chose.
 #[test]
-fn client_crate_brings_only_what_its_features_name() {
+fn client_features_enable_only_their_own_dependencies() {
     let optional = ["aws-lc-rs", "axum", "reqwest", "ring", "rustls"];
     for (features, expected) in [
         ("", &[][..]),
@@ -133,7 +133,7 @@ fn cargo(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// The three numbers of a version. 1.90 is 1.90.0.
+/// Parses a version into major, minor and patch numbers, treating 1.90 as 1.90.0.
 fn numbers(version: &str) -> [u32; 3] {
     let mut parts = version.split('.');
     [(); 3].map(|()| parts.next().unwrap_or("0").parse().expect("a number"))

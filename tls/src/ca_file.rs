@@ -102,7 +102,10 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
         return Err(invalid("not a regular file".to_owned()));
     }
     if metadata.len() > FILE_BYTES_MAX {
-        let rule = format!("file is too large ({} bytes, maximum 4 MiB)", metadata.len());
+        let rule = format!(
+            "file is too large ({} bytes, maximum 4 MiB)",
+            metadata.len()
+        );
         return Err(invalid(rule));
     }
 

@@ -57,8 +57,7 @@ fn describe_certificate_error(error: &CertificateError) -> String {
             "the server's certificate has expired".to_owned()
         }
         CertificateError::NotValidYetContext { .. } => {
-            "the server's certificate is not valid yet, or the local clock is wrong"
-                .to_owned()
+            "the server's certificate is not valid yet, or the local clock is wrong".to_owned()
         }
         CertificateError::InvalidPurposeContext { .. } => {
             "the server's certificate lacks serverAuth in its extended key usage".to_owned()
@@ -85,9 +84,9 @@ fn describe_alert(alert: &AlertDescription) -> String {
         AlertDescription::UnknownCA | AlertDescription::DecryptError => format!(
             "the server rejected {CERTIFICATE_FILE} because its CA is unknown or has expired"
         ),
-        AlertDescription::CertificateRevoked => format!(
-            "the server rejected {CERTIFICATE_FILE} because its identity was revoked"
-        ),
+        AlertDescription::CertificateRevoked => {
+            format!("the server rejected {CERTIFICATE_FILE} because its identity was revoked")
+        }
         alert => format!("the server rejected {CERTIFICATE_FILE}: {alert:?}"),
     }
 }

@@ -48,7 +48,9 @@ impl AsyncRead for LimitedSocket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.remaining == Some(0) {
-            let message = format!("the client sent more than {HANDSHAKE_BYTES_MAX} bytes during the TLS handshake");
+            let message = format!(
+                "the client sent more than {HANDSHAKE_BYTES_MAX} bytes during the TLS handshake"
+            );
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, message)));
         }
 

@@ -79,11 +79,15 @@ pub enum MappingError {
     Scheme(String),
     #[error("invalid role mapping {0:?}: {{name}} and * must each be a whole segment")]
     PartialSegment(String),
-    #[error("invalid role mapping {0:?}: if {{name}} is used, it must appear in the role and exactly \
-         once in the pattern")]
+    #[error(
+        "invalid role mapping {0:?}: if {{name}} is used, it must appear in the role and exactly \
+         once in the pattern"
+    )]
     UnmatchedPlaceholder(String),
-    #[error("invalid role mapping {0:?}: expected ROLE=group:NAME, where ROLE is reader, \
-         deployer/SERVICE or operator")]
+    #[error(
+        "invalid role mapping {0:?}: expected ROLE=group:NAME, where ROLE is reader, \
+         deployer/SERVICE or operator"
+    )]
     Group(String),
 }
 

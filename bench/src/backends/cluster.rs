@@ -1,4 +1,4 @@
-//! The servers of one backend.
+//! Starts and manages a local cluster for one backend.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -16,19 +16,18 @@ use crate::process::{Process, ReservedPorts};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The running servers. They are killed on drop.
+/// A running cluster, whose servers are killed on drop.
 pub(crate) struct Cluster<'a> {
     backend: &'a dyn Backend,
     directory: PathBuf,
-    /// The addresses of each server, by the index of the server.
+    /// Listen addresses, indexed by server.
     addresses: Vec<Vec<SocketAddr>>,
     ports: ReservedPorts,
     pub(crate) servers: Vec<Process>,
 }
 
 impl<'a> Cluster<'a> {
-    /// Starts `count` servers, and waits until they are ready. Their data directories are in
-    /// `directory`.
+    /// Starts `count` servers with their data under `directory`, and waits until they're ready.
     pub(crate) async fn start(
         backend: &'a dyn Backend,
         count: usize,
@@ -63,7 +62,7 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// `command` gets the data directory of the server.
+    /// Creates a server's data directory, passes it to `command` and spawns the result.
     fn spawn_with(
         &self,
         index: usize,
@@ -71,11 +70,11 @@ impl<'a> Cluster<'a> {
     ) -> Result<Process> {
         let name = format!("{}-{}", self.backend.name(), index + 1);
         let data = self.directory.join(&name);
-        std::fs::create_dir_all(&data).map_err(Error::io("creating a directory"))?;
+        std::fs::create_dir_all(&data).map_err(Error::io("create a directory"))?;
         Process::start(&name, &mut command(&data)?, &self.directory)
     }
 
-    /// Starts a server without a vote, adds it to the cluster, and waits until it is ready.
+    /// Starts a learner, adds it to the cluster and waits until it's ready.
     pub(crate) async fn start_learner(&mut self) -> Result<()> {
         let (backend, index) = (self.backend, self.servers.len());
         let own = self.ports.reserve(backend.addresses_per_server())?;
@@ -84,7 +83,7 @@ impl<'a> Cluster<'a> {
         let server = self.spawn_with(index, |data| backend.learner_command(&self.addresses, data));
         self.servers.push(server?);
         let started_at = Instant::now();
-        // It fails until the learner listens.
+        // Retry until the learner is listening.
         while let Err(error) = backend.add_learner(first, learner).await {
             self.servers[index].check()?;
             if started_at.elapsed() > START_TIMEOUT {
@@ -100,7 +99,7 @@ impl<'a> Cluster<'a> {
         while !self.backend.is_ready(address).await {
             self.servers[index].check()?;
             if started_at.elapsed() > START_TIMEOUT {
-                let what = format!("the start of {} {}", self.backend.name(), index + 1);
+                let what = format!("{} {} to start", self.backend.name(), index + 1);
                 return Err(Error::Timeout(what, START_TIMEOUT));
             }
             sleep(POLL_INTERVAL).await;
@@ -108,18 +107,18 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Starts a killed server again with its data. Does not wait until the server is ready.
+    /// Restarts a killed server with its existing data, without waiting for it to be ready.
     pub(crate) fn restart(&mut self, index: usize) -> Result<()> {
         self.servers[index] = self.spawn(index)?;
         Ok(())
     }
 
-    /// The address of each server for clients.
+    /// Returns each server's client address.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.addresses.iter().map(|server| server[0]).collect()
     }
 
-    /// All addresses of one server. Its backend says what each one is for.
+    /// Returns all of a server's addresses, in backend-specific order.
     pub(crate) fn addresses_of(&self, index: usize) -> &[SocketAddr] {
         &self.addresses[index]
     }
@@ -145,7 +144,7 @@ impl<'a> Cluster<'a> {
         self.backend.connect(options).await
     }
 
-    /// Returns the index and the status of the leader.
+    /// Returns the leader's index and status.
     pub(crate) async fn leader(&self) -> Result<(usize, Status)> {
         for (index, address) in self.addresses().into_iter().enumerate() {
             let status = self.backend.status(address).await?;
@@ -153,15 +152,15 @@ impl<'a> Cluster<'a> {
                 return Ok((index, status));
             }
         }
-        Err(Error::Other("no server leads".to_owned()))
+        Err(Error::Other("the cluster has no leader".to_owned()))
     }
 
-    /// The CPU time of all servers.
+    /// Returns the servers' combined CPU time.
     pub(crate) fn cpu(&self) -> Duration {
         self.servers.iter().map(Process::cpu).sum()
     }
 
-    /// The resident memory of all servers in bytes.
+    /// Returns the servers' combined resident memory, in bytes.
     pub(crate) fn memory(&self) -> u64 {
         self.servers.iter().map(Process::memory).sum()
     }

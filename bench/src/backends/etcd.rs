@@ -1,5 +1,5 @@
-//! etcd with default settings. An instance is a key with a lease. The name of the service is the
-//! prefix of the key.
+//! The etcd backend, with default settings. Each instance is a leased key prefixed with its service
+//! name.
 
 mod client;
 
@@ -16,13 +16,12 @@ use super::{Backend, Client, Status, version_of};
 use crate::counting_channel::ConnectionOptions;
 use crate::error::{Error, Result};
 
-/// The generated code of `bench/proto/etcd.proto`, which is a part of etcd's API.
+/// Code generated from `bench/proto/etcd.proto`, a subset of etcd's API.
 mod v3 {
     #![allow(missing_docs, unreachable_pub, dead_code, clippy::all, rustdoc::all)]
     include!("generated/etcdserverpb.rs");
 }
 
-/// etcd servers.
 #[derive(Debug)]
 pub(crate) struct Etcd {
     pub(crate) program: PathBuf,
@@ -39,10 +38,10 @@ impl Backend for Etcd {
     }
 
     fn durability(&self) -> &'static str {
-        "lease and key, each on the disks of a majority. Keepalives are in memory"
+        "the lease and key, on a quorum; keepalives stay in memory"
     }
 
-    /// The first address is for clients. The second address is for the other servers.
+    /// Each server has a client address and a peer address.
     fn addresses_per_server(&self) -> usize {
         2
     }
@@ -85,7 +84,7 @@ impl Backend for Etcd {
         let channel = single(address, None).await?.get(0);
         let mut client = v3::maintenance_client::MaintenanceClient::new(channel);
         let status = client.status(v3::StatusRequest::default()).await;
-        let status = status.map_err(Error::call("getting the status"))?;
+        let status = status.map_err(Error::call("get server status"))?;
         let status = status.into_inner();
         let id = status.header.map(|header| header.member_id);
         Ok(Status {

@@ -1,5 +1,5 @@
-//! The null server. It has Trimtab's API, but returns constant responses. Its results show the
-//! limits of the RPC stack.
+//! The null backend, which serves Trimtab's API with canned responses to measure the RPC stack's
+//! overhead.
 
 mod server;
 
@@ -21,12 +21,12 @@ pub(crate) struct Null;
 
 #[derive(Debug, Args)]
 pub(crate) struct NullArgs {
-    /// The address to listen on
+    /// Address to listen on
     #[arg(long)]
     listen: SocketAddr,
 }
 
-/// Runs the null server until the process ends.
+/// Runs the null server until the process exits.
 pub(crate) async fn serve(args: &NullArgs) -> Result<()> {
     server::serve(args.listen).await
 }
@@ -38,15 +38,15 @@ impl Backend for Null {
     }
 
     fn version(&self) -> Result<String> {
-        Ok("tonic 0.14, Trimtab's messages, no work".to_owned())
+        Ok("tonic 0.14, with canned Trimtab responses".to_owned())
     }
 
     fn durability(&self) -> &'static str {
-        "nothing: it stores nothing"
+        "nothing"
     }
 
     fn command(&self, index: usize, addresses: &[Vec<SocketAddr>], _: &Path) -> Result<Command> {
-        let program = std::env::current_exe().map_err(Error::io("finding this program"))?;
+        let program = std::env::current_exe().map_err(Error::io("locate this executable"))?;
         let mut command = Command::new(program);
         command.args(["null", "--listen", &addresses[index][0].to_string()]);
         Ok(command)

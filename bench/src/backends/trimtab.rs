@@ -1,4 +1,4 @@
-//! Trimtab. The servers are `trimtab serve` processes, as in production.
+//! The Trimtab backend, which runs real `trimtab serve` processes.
 
 pub(crate) mod client;
 mod watcher;
@@ -24,18 +24,18 @@ use super::{Backend, Client, Status, version_of};
 use crate::counting_channel::{Channels, ConnectionOptions};
 use crate::error::{Error, Result};
 
-/// The validity period of the certificates. It is longer than a run.
+/// Long enough to outlast any run.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(86_400);
 
-/// Trimtab servers. `binary` is the path of the `trimtab` program.
+/// Runs replicas using the `trimtab` executable at `binary`.
 #[derive(Debug)]
 pub(crate) struct Trimtab {
     pub(crate) binary: PathBuf,
-    /// The certificates for TLS. `None` disables TLS.
+    /// TLS certificates, or `None` for plaintext.
     pub(crate) certificates: Option<Certificates>,
 }
 
-/// The certificates of the replicas and of the load generator.
+/// A temporary CA that issues certificates for the replicas and the load generator.
 #[derive(Debug)]
 pub(crate) struct Certificates {
     authority: Authority,
@@ -45,8 +45,8 @@ pub(crate) struct Certificates {
 
 impl Certificates {
     pub(crate) fn new() -> Result<Self> {
-        let authority = Authority::new().map_err(Error::other("creating a CA"))?;
-        let directory = tempfile::tempdir().map_err(Error::io("creating a directory"))?;
+        let authority = Authority::new().map_err(Error::other("create a CA"))?;
+        let directory = tempfile::tempdir().map_err(Error::io("create a directory"))?;
         let path = directory.path().join("client");
         issue(&authority, &Role::Operator("bench".into()), &path)?;
         let client = load(&path)?;
@@ -57,8 +57,7 @@ impl Certificates {
         })
     }
 
-    /// Returns the directory `name`, which has a certificate of this role. Issues the certificate
-    /// if it does not exist.
+    /// Returns the certificate directory for `name`, issuing a certificate for `role` on first use.
     fn directory(&self, name: &str, role: &Role) -> Result<PathBuf> {
         let path = self.directory.path().join(name);
         if !path.exists() {
@@ -69,15 +68,15 @@ impl Certificates {
 }
 
 fn load(path: &Path) -> Result<Credentials> {
-    Credentials::load(path, GRACE_MAX).map_err(Error::other("reading a certificate"))
+    Credentials::load(path, GRACE_MAX).map_err(Error::other("read a certificate"))
 }
 
 fn issue(authority: &Authority, role: &Role, path: &Path) -> Result<()> {
     let issued = authority.issue(role, &[], SystemTime::now(), CERTIFICATE_LIFETIME);
-    let issued = issued.map_err(Error::other("issuing a certificate"))?;
+    let issued = issued.map_err(Error::other("issue a certificate"))?;
     issued
         .write(path)
-        .map_err(Error::io("writing a certificate"))
+        .map_err(Error::io("write a certificate"))
 }
 
 #[async_trait]
@@ -94,7 +93,7 @@ impl Backend for Trimtab {
     }
 
     fn durability(&self) -> &'static str {
-        "the change, on the disks of a majority. Keepalives are in memory"
+        "the change, on a quorum; keepalives stay in memory"
     }
 
     /// The second address is for xDS.
@@ -128,7 +127,7 @@ impl Backend for Trimtab {
             ..AddReplicaRequest::default()
         };
         let added = client.add_replica(request).await;
-        added.map(drop).map_err(Error::call("adding a replica"))
+        added.map(drop).map_err(Error::call("add a replica"))
     }
 
     fn service_certificate(&self, service: &str) -> Result<Option<Credentials>> {
@@ -146,7 +145,7 @@ impl Backend for Trimtab {
     async fn status(&self, address: SocketAddr) -> Result<Status> {
         let mut client = ClusterClient::new(single(address, self.credentials()).await?.get(0));
         let status = client.status(StatusRequest::default()).await;
-        let status = status.map_err(Error::call("getting the status"))?;
+        let status = status.map_err(Error::call("get server status"))?;
         let status = status.into_inner();
         let id = status.served_by;
         let replica = status.replicas.iter().find(|replica| replica.id == id);
@@ -167,7 +166,8 @@ impl Backend for Trimtab {
 }
 
 impl Trimtab {
-    /// The flags that voters and learners have in common. `own` has the addresses of the server.
+    /// Builds a `serve` command with the flags common to voters and learners. `own` is this
+    /// server's addresses.
     fn serve(&self, index: usize, own: &[SocketAddr], data: &Path) -> Result<Command> {
         let id = index as u64 + 1;
         let mut command = Command::new(&self.binary);
@@ -203,7 +203,7 @@ pub(super) async fn single(address: SocketAddr, tls: Option<&Credentials>) -> Re
     Channels::open(&options).await
 }
 
-/// Whether a server with Trimtab's API responds to a read request.
+/// Returns whether a Trimtab or null server responds to a read.
 pub(super) async fn is_responsive(address: SocketAddr, tls: Option<&Credentials>) -> bool {
     let Ok(channels) = single(address, tls).await else {
         return false;

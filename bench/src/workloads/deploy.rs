@@ -1,5 +1,5 @@
-//! Replaces all instances of a large service, while many callers watch it. In the middle, the
-//! weights return to the old release. Each caller has its own connection.
+//! Replaces every instance of a large, heavily watched service, and rolls traffic back halfway
+//! through. Each caller has its own connection.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,10 +15,10 @@ use crate::error::{Error, Result};
 use crate::fixtures::Instance;
 use crate::watchers::{self, Watchers};
 
-pub(crate) const ROLLBACK: &str = "rollback to the last watcher, s";
-pub(crate) const SLOWEST: &str = "slowest replacement, s";
+pub(crate) const ROLLBACK: &str = "rollback propagation time (s)";
+pub(crate) const SLOWEST: &str = "slowest replacement (s)";
 const SERVICE: &str = "deploy";
-/// The time from one replacement to the next.
+/// Interval between instance replacements.
 const INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
@@ -46,7 +46,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let replacements = try_join_all(old.iter().enumerate().map(replace));
     let rollback = async {
         sleep(duration / 2).await;
-        // From the planned time, so that a load generator that is late does not hide a delay.
+        // Latency is measured from the scheduled time to avoid coordinated omission.
         let revision = writer.shift(SERVICE, 10_000).await?;
         watchers.wait_for_revision(revision).await?;
         Ok::<_, Error>(started_at.elapsed().saturating_sub(duration / 2))
@@ -60,8 +60,8 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Waits for the turn of the `number`th instance. Then registers the instance with the number
-/// `new`, and deregisters `old`. Returns the time that both took.
+/// Registers instance `new` and deregisters `old` in time slot `number`. Returns the latency from
+/// the scheduled start.
 async fn replace(
     writer: &Arc<dyn Client>,
     number: usize,

@@ -1,5 +1,4 @@
-//! Many leases expire together. Measures when all of them are removed, and the latency of other
-//! clients.
+//! Measures how quickly a mass lease expiry completes and how it affects other clients' latency.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,19 +12,19 @@ use crate::background_load::BackgroundLoad;
 use crate::error::{Error, Result};
 use crate::fixtures::{Instance, PER_SERVICE, service_name};
 
-pub(crate) const REMOVED: &str = "all removed after their TTL, s";
-pub(crate) const LOOKUP_BEFORE: &str = "lookup p99 before, ms";
-pub(crate) const LOOKUP_DURING: &str = "lookup p99 meanwhile, ms";
-pub(crate) const REGISTER_BEFORE: &str = "registration p99 before, ms";
-pub(crate) const REGISTER_DURING: &str = "registration p99 meanwhile, ms";
-/// Number of expiring instances in each service of 100. Trimtab's mass-expiry protection starts
-/// above 50 %, so it does not delay these removals.
+pub(crate) const REMOVED: &str = "removal delay after TTL (s)";
+pub(crate) const LOOKUP_BEFORE: &str = "lookup p99 before expiry (ms)";
+pub(crate) const LOOKUP_DURING: &str = "lookup p99 during expiry (ms)";
+pub(crate) const REGISTER_BEFORE: &str = "registration p99 before expiry (ms)";
+pub(crate) const REGISTER_DURING: &str = "registration p99 during expiry (ms)";
+/// Expiring instances per 100-instance service, kept below the 50% that triggers mass-expiry
+/// protection.
 const EXPIRING_PER_SERVICE: usize = 40;
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long the latency of other clients is measured before the leases expire.
+/// How long to measure baseline latency before the leases expire.
 const BEFORE: Duration = Duration::from_secs(1);
-/// Number of other clients that register instances. The same number of clients looks up services.
+/// Number of background clients of each type (registration and lookup).
 const OTHERS: usize = 8;
 const STREAMS: usize = 40;
 
@@ -46,8 +45,8 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let staying = register_all(&client, staying, TTL).await?;
     let _staying = keepalive::open(&*client, &staying, STREAMS).await?;
     let expiring = register_all(&client, instances(0..EXPIRING_PER_SERVICE), ttl).await?;
-    // The streams stay open without keepalives. If a stream broke, the registry would check its
-    // leases earlier.
+    // Keep the idle streams open, since a disconnect would make the registry check their leases
+    // early.
     let _expiring = keepalive::open(&*client, &expiring, STREAMS).await?;
     let due = Instant::now() + ttl;
 
@@ -59,7 +58,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     sleep(begin.saturating_duration_since(Instant::now())).await;
     others.take_p99();
     while Instant::now() < due {
-        // The measurement below makes the same lookups. So they affect both latencies.
+        // Poll during the baseline too, so that both phases see the same lookup load.
         wait_until_at_most(&client, services, PER_SERVICE, due).await?;
         sleep(POLL_INTERVAL).await;
     }
@@ -68,7 +67,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let removed = wait_until_at_most(&client, services, left, due).await?;
     let during = others.take_p99();
 
-    let case = format!("{} leases end", expiring.len());
+    let case = format!("{} expiring leases", expiring.len());
     trial.record(&case, REMOVED, removed.as_secs_f64());
     for (latencies, name, metric) in [
         (&before, "lookup", LOOKUP_BEFORE),
@@ -115,7 +114,7 @@ async fn wait_until_at_most(
         let service = service_name("expiry", service);
         while client.lookup(0, &service).await?.count()? > most {
             if due.elapsed() > REMOVAL_TIMEOUT {
-                let what = format!("removing the instances of {service}");
+                let what = format!("instances of {service} to expire");
                 return Err(Error::Timeout(what, REMOVAL_TIMEOUT));
             }
             sleep(POLL_INTERVAL).await;

@@ -1,4 +1,4 @@
-//! The leader of three replicas fails. Measures the time until writes succeed again.
+//! Measures how long writes are unavailable when the leader of a three-replica cluster fails.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,18 +12,18 @@ use crate::backends::{Client, Cluster};
 use crate::error::{Error, Result};
 use crate::fixtures::Instance;
 
-/// The leader gets SIGKILL. Its host refuses new connections immediately.
+/// The leader receives SIGKILL, so new connections to it are refused immediately.
 pub(crate) const KILLED: &str = "leader killed";
-/// The leader gets SIGSTOP, which is similar to a failed machine. Other replicas detect the failure
-/// only by timeouts.
+/// The leader receives SIGSTOP. As with a machine failure, peers can only detect this through
+/// timeouts.
 pub(crate) const FROZEN: &str = "leader frozen";
-pub(crate) const RECOVERY: &str = "writes succeed after, s";
-/// The interval between writes to the other replicas. A write does not wait for earlier writes.
+pub(crate) const RECOVERY: &str = "write recovery time (s)";
+/// Interval between writes to the followers, regardless of how many are still in flight.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 const WARM_UP: Duration = Duration::from_millis(200);
-/// Writes have recovered if no write fails for this time after the first success. Longer than
-/// [`WRITE_TIMEOUT`], because a write without an answer fails only then.
+/// How long writes must keep succeeding to count as recovered. Exceeds [`WRITE_TIMEOUT`] so that
+/// hung writes have time to fail.
 const STABLE_TIME: Duration = Duration::from_millis(3_500);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -86,7 +86,7 @@ async fn fail(
     writes.send_until(is_over).await?;
     let recovered = recovery(failed, &writes.ended);
     let recovered = recovered.ok_or_else(|| {
-        let what = format!("writing again: {case}");
+        let what = format!("writes to resume ({case})");
         Error::Timeout(what, RECOVERY_TIMEOUT)
     })?;
     Ok(recovered - started_at)
@@ -107,7 +107,7 @@ impl Writes {
             tokio::select! {
                 _ = ticks.tick() => self.send(),
                 Some(ended) = self.in_flight.join_next() => {
-                    self.ended.push(ended.map_err(Error::other("a write"))?);
+                    self.ended.push(ended.map_err(Error::other("join a write task"))?);
                 }
             }
         }
@@ -130,8 +130,10 @@ impl Writes {
     }
 }
 
-/// The time of recovery: the first successful response to a write that was sent after the last
-/// failed write. Ignores writes that were sent before `failed`.
+/// Returns when writes recovered: the earliest success among those sent after the last failed
+/// write.
+///
+/// Writes sent before the leader failure at `failed` are ignored.
 fn recovery(failed: Instant, writes: &[Write]) -> Option<Instant> {
     let after = || writes.iter().filter(|write| write.started_at >= failed);
     let failures = after().filter(|write| !write.has_succeeded);
@@ -156,7 +158,7 @@ async fn wait_until_writable(cluster: &Cluster<'_>, server: usize) -> Result<()>
         }
         sleep(WRITE_INTERVAL).await;
     }
-    Err(Error::Timeout("a return".to_owned(), RECOVERY_TIMEOUT))
+    Err(Error::Timeout("the old leader to rejoin".to_owned(), RECOVERY_TIMEOUT))
 }
 
 #[cfg(test)]

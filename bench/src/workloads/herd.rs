@@ -1,8 +1,8 @@
-//! Many callers connect to three replicas in the same second, while instances send keepalives and
-//! register.
+//! Thundering herd: many callers connect to three replicas within a second, while instances
+//! register and send keepalives.
 //!
-//! The callers do not use the client crate. Thousands of them in one process would delay each other
-//! beyond its time limits.
+//! The callers don't use the client crate, because thousands of clients in one process would starve
+//! each other and time out.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,14 +20,14 @@ use crate::counting_channel::ConnectionOptions;
 use crate::error::{Error, Result};
 use crate::fixtures::{Instance, PER_SERVICE, service_name};
 
-const CONNECTED: &str = "all watch after, s";
+const CONNECTED: &str = "time to connect all callers (s)";
 pub(crate) const ELECTIONS: &str = "elections";
 pub(crate) const REMOVED: &str = "live instances removed";
-pub(crate) const SLOWEST_WRITE: &str = "slowest write, s";
+pub(crate) const SLOWEST_WRITE: &str = "slowest write (s)";
 const REPLICAS: usize = 3;
-/// The time in which all callers begin to connect.
+/// The window over which callers start connecting.
 const ARRIVAL: Duration = Duration::from_secs(1);
-/// As in the client crate.
+/// Maximum reconnect backoff, matching the client crate.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 const RETRIES_MAX: usize = 10;
 /// The shortest TTL that Trimtab allows.
@@ -36,7 +36,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 /// The service that the callers watch.
 const SERVICE: &str = "herd";
 const SERVICE_INSTANCES: usize = 10;
-/// Number of certificates of the callers. Each identity has a quota.
+/// Number of distinct caller certificates. Several are needed because quotas are per identity.
 const IDENTITIES: usize = 10;
 
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
@@ -71,7 +71,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let measure = async {
         let connected = runtime.enter(connect(herd)).await?;
         let (took, cpu_connected) = (started_at.elapsed(), cluster.cpu());
-        // A lease that missed its keepalives at the last moment ends in this time.
+        // Wait a full TTL so that any lease that missed its keepalives has time to expire.
         sleep(LIVE_TTL).await;
         Ok::<_, Error>((connected, took, cpu_connected))
     };
@@ -95,9 +95,9 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     trial.record(&case, REMOVED, (live - found) as f64);
     trial.record(&case, SLOWEST_WRITE, slowest_write.as_secs_f64());
     let cpu = cpu_connected.saturating_sub(cpu_before).as_secs_f64() * 1e6;
-    trial.record(&case, "server CPU of each, us", cpu / callers as f64);
+    trial.record(&case, "server CPU per operation (us)", cpu / callers as f64);
     let percent = 100.0 * cpu_afterwards.div_duration_f64(LIVE_TTL);
-    trial.record(&case, "server CPU afterwards, % of a core", percent);
+    trial.record(&case, "server CPU once connected (% of a core)", percent);
     Ok(())
 }
 
@@ -108,7 +108,7 @@ async fn keep_alive(mut stream: Box<dyn KeepaliveStream>) {
     }
 }
 
-/// Registers instances one after another, at each replica in turn, until a registration fails.
+/// Registers instances sequentially, rotating through the replicas, until a registration fails.
 async fn write(client: &Arc<dyn Client>, slowest: &mut Duration) -> Error {
     let mut number = 0;
     loop {
@@ -122,8 +122,8 @@ async fn write(client: &Arc<dyn Client>, slowest: &mut Duration) -> Error {
     }
 }
 
-/// Returns when each caller has the view of the service. Also returns the number of failed
-/// attempts.
+/// Connects every caller and waits for its first view. Returns the watchers and the number of
+/// failed attempts.
 async fn connect(herd: Vec<ConnectionOptions>) -> Result<(Vec<Box<dyn Watcher>>, usize)> {
     let (started_at, count) = (tokio::time::Instant::now(), herd.len());
     let tasks = herd.into_iter().enumerate().map(|(number, options)| {
@@ -134,12 +134,12 @@ async fn connect(herd: Vec<ConnectionOptions>) -> Result<(Vec<Box<dyn Watcher>>,
         })
     });
     let connected = try_join_all(tasks).await;
-    let connected = connected.map_err(Error::other("a caller"))?.into_iter();
+    let connected = connected.map_err(Error::other("join a caller task"))?.into_iter();
     let (watchers, failed): (_, Vec<usize>) = connected.collect::<Result<_>>()?;
     Ok((watchers, failed.iter().sum()))
 }
 
-/// Connects and opens a watch. Also returns the number of failed attempts.
+/// Opens a watch with retries, returning it and the number of failed attempts.
 async fn watch(options: &ConnectionOptions, name: String) -> Result<(Box<dyn Watcher>, usize)> {
     let mut failed = 0;
     loop {

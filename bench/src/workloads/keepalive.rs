@@ -1,4 +1,4 @@
-//! Extends leases without pause.
+//! Measures lease renewal throughput.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use crate::backends::{Client, Cluster, KeepaliveStream, Lease};
 use crate::error::{Error, Result};
 use crate::fixtures::Instance;
 
-pub(crate) const LOG_ENTRIES: &str = "entries in the log";
+pub(crate) const LOG_ENTRIES: &str = "log entries written";
 /// Number of keepalive streams. Each stream represents a process.
 const STREAMS: usize = 40;
 
@@ -39,19 +39,19 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
     }
     let mut extended = 0;
     while let Some(ended) = tasks.join_next().await {
-        extended += ended.map_err(Error::other("a keepalive stream"))??;
+        extended += ended.map_err(Error::other("join a keepalive task"))??;
     }
     let extended = extended as f64;
     trial.record(&case, RATE, extended / started_at.elapsed().as_secs_f64());
     let cpu = cluster.cpu().saturating_sub(cpu_before).as_secs_f64();
-    trial.record(&case, "server CPU of each, us", cpu * 1e6 / extended);
+    trial.record(&case, "server CPU per operation (us)", cpu * 1e6 / extended);
     if let (Some(before), Some(after)) = (log_before, log_index(&cluster).await?) {
         trial.record(&case, LOG_ENTRIES, (after - before) as f64);
     }
     Ok(())
 }
 
-/// The log index of the leader. `None` if the backend does not report it.
+/// Returns the leader's log index, or `None` if the backend doesn't report one.
 async fn log_index(cluster: &Cluster<'_>) -> Result<Option<u64>> {
     match cluster.leader().await {
         Ok((_, status)) => Ok(Some(status.log_index)),
@@ -60,8 +60,8 @@ async fn log_index(cluster: &Cluster<'_>) -> Result<Option<u64>> {
     }
 }
 
-/// Distributes the leases over new streams, and the streams over all connections. Extends each
-/// lease once.
+/// Opens keepalive streams across all connections, splits `leases` among them and renews each lease
+/// once.
 pub(super) async fn open(
     client: &dyn Client,
     leases: &[Lease],

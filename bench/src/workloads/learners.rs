@@ -1,5 +1,5 @@
-//! Measures the CPU time of the leader for the same writes, without callers and with many callers
-//! on learners: replicas without a vote. Each caller has its own connection.
+//! Measures leader CPU under a fixed write load, with and without many callers connected to
+//! learners. Each caller has its own connection.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,12 +15,12 @@ use crate::process::Process;
 use crate::watchers::{self, Watchers};
 
 pub(crate) const WITHOUT: &str = "no callers";
-pub(crate) const LEADER_CPU: &str = "CPU of the leader, % of a core";
+pub(crate) const LEADER_CPU: &str = "leader CPU (% of a core)";
 const VOTERS: usize = 3;
 const LEARNERS: usize = 2;
 const SERVICE: &str = "watched";
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
-/// One of this many writes changes the weights of the watched service.
+/// One write in this many changes the watched service's weights.
 const WRITES_PER_SHIFT: u32 = 100;
 
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
@@ -51,8 +51,8 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let memory = cluster.memory();
     let memory = memory.saturating_sub(memory_before) as f64 / callers as f64;
     let cpu = cpu.as_secs_f64() * 1e6 / callers as f64;
-    trial.record(&case, "CPU of the leader when a caller connects, us", cpu);
-    trial.record(&case, "memory of a caller, B", memory);
+    trial.record(&case, "leader CPU per new caller (us)", cpu);
+    trial.record(&case, "memory per caller (B)", memory);
     Ok(())
 }
 
@@ -74,7 +74,7 @@ async fn measure(
     for number in 0..trial.profile.writes {
         ticks.tick().await;
         if number % WRITES_PER_SHIFT == 0 {
-            // It differs from all earlier weights.
+            // Use a new weight each time so that no shift is a no-op.
             let weight = u32::from(case != WITHOUT) + 2 * (1 + number / WRITES_PER_SHIFT);
             revision = writer.shift(SERVICE, weight).await?;
         } else {
@@ -90,6 +90,6 @@ async fn measure(
                 .div_duration_f64(elapsed)
     };
     trial.record(case, LEADER_CPU, percent(0));
-    trial.record(case, "CPU of the learners, % of a core", percent(1));
+    trial.record(case, "learner CPU (% of a core)", percent(1));
     Ok(revision)
 }

@@ -1,6 +1,7 @@
-//! Measures the CPU time that the long windows of alarms add in each replica. It runs the code of a
-//! replica in this process, because a real one cannot run without them, and needs 10 minutes to
-//! fill them.
+//! Measures the per-replica CPU overhead of long alarm windows.
+//!
+//! The alarm code runs in-process, because a real replica can't disable the windows and takes 10
+//! minutes to fill them.
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -22,12 +23,12 @@ use super::pick::thread_cpu;
 use crate::error::{Error, Result};
 use crate::fixtures::service_name;
 
-pub(crate) const ADDED_CPU: &str = "CPU of the long windows, % of a core";
+pub(crate) const ADDED_CPU: &str = "added CPU (% of a core)";
 
-/// A replica records the calls and evaluates all alarms about this often.
+/// Roughly how often a replica records traffic and evaluates alarms.
 const PERIOD_MS: u64 = 5_000;
 
-/// The first periods fill the longest window, and the later ones are measured.
+/// Warmup periods needed to fill the longest window before measuring.
 const FILLING_PERIODS: u64 = 120;
 const MEASURED_PERIODS: u64 = 24;
 
@@ -41,15 +42,16 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let services = trial.profile.rollouts;
     let measured = tokio::task::spawn_blocking(move || measure(services)).await;
     let added = measured
-        .map_err(Error::other("measuring the long windows"))?
-        .map_err(Error::other("preparing the services"))?;
+        .map_err(Error::other("measure long windows"))?
+        .map_err(Error::other("set up services"))?;
 
     let percent = 100.0 * added.as_secs_f64() * 1e3 / (MEASURED_PERIODS * PERIOD_MS) as f64;
     trial.record(&format!("{services} services"), ADDED_CPU, percent);
     Ok(())
 }
 
-/// The CPU time with the long windows, without the time that the last 10 seconds alone need.
+/// Returns the extra CPU time used by long windows, compared with evaluating only the last 10
+/// seconds.
 fn measure(services: usize) -> Setup<Duration> {
     let mut registry = Registry::new();
     for number in 0..services {
@@ -111,8 +113,10 @@ fn evaluate(
     }
 }
 
-/// Each instance fails 2% of its calls. That raises no alarm, but it is enough for the windows to
-/// look at each instance, which is most of their work.
+/// Returns one period's traffic, with a 2% error rate on every instance.
+///
+/// That's too low to fire an alarm but high enough to trigger per-instance analysis, which
+/// dominates the cost.
 fn requests_per_period() -> Setup<ServiceLoad> {
     let mut load = Load {
         requests: REQUESTS_PER_INSTANCE,
@@ -141,7 +145,7 @@ fn instance_id(group: &str, number: u64) -> Setup<InstanceId> {
     Ok(format!("{group}-5d8f7c9b64-{number:05}").parse()?)
 }
 
-/// Registers two groups, and gives each half of the calls.
+/// Registers two groups and splits traffic evenly between them.
 fn add_service(registry: &mut Registry, service: &ServiceName) -> Setup<()> {
     let mut weights = Vec::new();
     for name in GROUPS {

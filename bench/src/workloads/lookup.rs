@@ -35,6 +35,6 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let received = options.received.load(Relaxed) - before;
     trial.record_loop(CASE, &done, 1);
     let bytes = received as f64 / done.requests as f64;
-    trial.record(CASE, "bytes of each, B", bytes);
+    trial.record(CASE, "response size (B)", bytes);
     Ok(())
 }

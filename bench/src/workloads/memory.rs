@@ -1,5 +1,5 @@
-//! Measures the memory of a registered instance, and the time until a killed server returns all
-//! instances again.
+//! Measures memory per registered instance, and how long a killed server takes to serve them all
+//! again.
 
 use std::time::{Duration, Instant};
 
@@ -11,9 +11,9 @@ use crate::backends::Cluster;
 use crate::error::{Error, Result};
 use crate::fixtures::{Instance, PER_SERVICE, service_name};
 
-pub(crate) const PER_INSTANCE: &str = "memory of an instance, B";
-pub(crate) const RESTART: &str = "first correct answer after a restart, s";
-/// The memory is stable if it changes by less than `STABLE_BYTES` in this time.
+pub(crate) const PER_INSTANCE: &str = "memory per instance (B)";
+pub(crate) const RESTART: &str = "restart time (s)";
+/// Memory usage counts as stable once it changes by less than `STABLE_BYTES` over this period.
 const STABLE_TIME: Duration = Duration::from_millis(500);
 const STABLE_BYTES: u64 = 1 << 20;
 const STABLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,7 +29,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let instances = (0..count).map(|number| Instance::new("memory", number));
     register_all(&client, instances, TTL).await?;
     let used = stable_memory(&cluster).await.saturating_sub(before);
-    // A server that has ended has no memory, which would meet any bound.
+    // A crashed server reports zero memory, which would satisfy any bound.
     cluster.servers[0].check()?;
     trial.record(&case, PER_INSTANCE, used as f64 / count as f64);
 
@@ -40,7 +40,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     cluster.restart(0)?;
     while !has_all(&cluster, &last).await {
         if started_at.elapsed() > RESTART_TIMEOUT {
-            return Err(Error::Timeout("a restart".to_owned(), RESTART_TIMEOUT));
+            return Err(Error::Timeout("the server to restart".to_owned(), RESTART_TIMEOUT));
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -1,5 +1,5 @@
-//! Measures the CPU time of a pick, of a call through the balancer, and of a call over a tonic
-//! channel or with reqwest. The server also runs in this process.
+//! Measures client CPU per pick and per request, comparing the balancer with plain tonic and
+//! reqwest clients. The server runs in the same process.
 
 mod endpoints;
 mod http_requests;
@@ -19,27 +19,27 @@ use crate::error::{Error, Result};
 
 pub(crate) const FEW: &str = "10 endpoints";
 pub(crate) const MANY: &str = "1000 endpoints";
-pub(crate) const TIME: &str = "least loaded, ns";
-pub(crate) const REQUEST_FRACTION: &str = "least loaded, % of a single call";
-pub(crate) const RULES_REQUEST_FRACTION: &str = "16 rules, % of a single call";
-/// CPU time of the caller for a call over a tonic channel.
-pub(crate) const CHANNEL: &str = "tonic channel, us";
-/// CPU time of the caller for an HTTP call with reqwest alone.
-const REQWEST: &str = "reqwest, us";
-/// CPU time of the caller for a call through the balancer.
-pub(crate) const BALANCER: &str = "balancer, us";
-/// The same while a rollout compares two releases.
-const IN_ROLLOUT: &str = "balancer in a rollout, us";
-/// Number of picks of one case in a round.
+pub(crate) const TIME: &str = "least-loaded pick (ns)";
+pub(crate) const REQUEST_FRACTION: &str = "least-loaded pick (% of a request)";
+pub(crate) const RULES_REQUEST_FRACTION: &str = "pick with 16 rules (% of a request)";
+/// Client CPU per request over a plain tonic channel.
+pub(crate) const CHANNEL: &str = "tonic channel (us)";
+/// Client CPU per HTTP request with plain reqwest.
+const REQWEST: &str = "reqwest (us)";
+/// Client CPU per request through the balancer.
+pub(crate) const BALANCER: &str = "balancer (us)";
+/// Client CPU per request through the balancer during canary analysis.
+const IN_ROLLOUT: &str = "balancer during a rollout (us)";
+/// Number of timed picks per case in each round.
 const PICKS_PER_ROUND: usize = 4_000;
-/// Numbers of calls in flight: a sequential caller, and a busy process.
+/// Concurrency levels, representing a sequential caller and a busy process.
 const IN_FLIGHT: [u64; 2] = [1, 64];
 
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let rounds = trial.profile.request_rounds;
-    // `measure` blocks on its own runtime. An async task must not do that.
+    // `measure` calls `block_on`, which isn't allowed in an async task.
     let measured = tokio::task::spawn_blocking(move || measure(rounds)).await;
-    for (case, metric, value) in measured.map_err(Error::other("measuring picks"))?? {
+    for (case, metric, value) in measured.map_err(Error::other("measure picks"))?? {
         trial.record(&case, metric, value);
     }
     Ok(())
@@ -47,7 +47,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
 
 type Measured = Vec<(String, &'static str, f64)>;
 
-/// Makes one round of picks. Returns the average CPU time of a pick, in nanoseconds.
+/// Runs one round of picks and returns the mean CPU time per pick, in nanoseconds.
 type Timer = Box<dyn FnMut() -> f64>;
 
 fn measure(rounds: usize) -> Result<Measured> {
@@ -56,7 +56,7 @@ fn measure(rounds: usize) -> Result<Measured> {
     let mut call = f64::INFINITY;
     for in_flight in IN_FLIGHT {
         let [channel, balancer, in_rollout] = requests.compare(in_flight, rounds)?;
-        let case = format!("a call, {in_flight} in flight");
+        let case = format!("gRPC, {in_flight} in flight");
         measured.push((case.clone(), CHANNEL, channel / 1e3));
         measured.push((case.clone(), BALANCER, balancer / 1e3));
         measured.push((case, IN_ROLLOUT, in_rollout / 1e3));
@@ -68,14 +68,14 @@ fn measure(rounds: usize) -> Result<Measured> {
     let http_requests = HttpRequests::start()?;
     for in_flight in IN_FLIGHT {
         let [reqwest, balancer] = http_requests.compare(in_flight, rounds)?;
-        let case = format!("an HTTP call, {in_flight} in flight");
+        let case = format!("HTTP, {in_flight} in flight");
         measured.push((case.clone(), REQWEST, reqwest / 1e3));
         measured.push((case, BALANCER, balancer / 1e3));
     }
 
     let mut picks =
         [pick(10)?, pick(1_000)?, pick_with_rules(1_000)?].map(|timer| (timer, Vec::new()));
-    // The speed of a virtual machine changes within seconds. So each round measures all cases.
+    // Interleave the cases, since a VM's speed can change within seconds.
     for _ in 0..rounds {
         for (timer, times) in &mut picks {
             times.push(timer());
@@ -93,15 +93,15 @@ fn measure(rounds: usize) -> Result<Measured> {
 }
 
 fn pick(count: usize) -> Result<Timer> {
-    let endpoints = Endpoints::new(count, Vec::new()).map_err(Error::other("a view"))?;
+    let endpoints = Endpoints::new(count, Vec::new()).map_err(Error::other("build a view"))?;
     Ok(timer(move || {
         black_box(endpoints.pick(None));
     }))
 }
 
 fn pick_with_rules(count: usize) -> Result<Timer> {
-    let endpoints = Endpoints::new(count, rules::sixteen()).map_err(Error::other("a view"))?;
-    let request = rules::unmatched_request().map_err(Error::other("a request"))?;
+    let endpoints = Endpoints::new(count, rules::sixteen()).map_err(Error::other("build a view"))?;
+    let request = rules::unmatched_request().map_err(Error::other("build a request"))?;
     Ok(timer(move || {
         black_box(endpoints.pick(Some(black_box(&request))));
     }))
@@ -109,7 +109,7 @@ fn pick_with_rules(count: usize) -> Result<Timer> {
 
 fn timer(mut pick: impl FnMut() + 'static) -> Timer {
     Box::new(move || {
-        // The other cases have replaced its data in the processor's caches.
+        // Warm the CPU caches, which the other cases have just overwritten.
         (0..PICKS_PER_ROUND).for_each(|_| pick());
         let started_at = thread_cpu();
         (0..PICKS_PER_ROUND).for_each(|_| pick());
@@ -122,7 +122,7 @@ fn median(mut times: Vec<f64>) -> f64 {
     times[times.len() / 2]
 }
 
-/// The CPU time of this thread. It does not include other work on the machine.
+/// Returns the current thread's CPU time, which excludes other work on the machine.
 pub(super) fn thread_cpu() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);

@@ -1,5 +1,5 @@
-//! Kills the leader of three replicas. Measures the time until its watchers have connected to the
-//! other replicas.
+//! Kills the leader of a three-replica cluster and measures how long its watchers take to reconnect
+//! to the other replicas.
 //!
 //! Each watcher has its own connection.
 
@@ -13,7 +13,7 @@ use crate::error::Result;
 use crate::fixtures::Instance;
 use crate::watchers;
 
-pub(crate) const TIME: &str = "all watch again after, s";
+pub(crate) const TIME: &str = "time to reconnect all watchers (s)";
 const SERVICE: &str = "reconnect";
 const REPLICAS: usize = 3;
 

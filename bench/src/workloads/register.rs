@@ -1,4 +1,4 @@
-//! Measures registrations, with one instance or 100 instances in a call.
+//! Measures registration throughput, individually and in batches of 100.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +15,9 @@ pub(super) const CONNECTIONS: usize = 8;
 /// Longer than a run, so that no lease expires.
 pub(super) const TTL: Duration = Duration::from_secs(600);
 const IN_FLIGHT: [usize; 3] = [1, 64, 512];
-/// Number of calls in flight when each call registers 100 instances.
+/// Concurrency for batch registrations.
 const MANY_IN_FLIGHT: usize = 8;
-/// Number of calls in flight in [`register_all`].
+/// Concurrency for [`register_all`].
 const PREPARING_IN_FLIGHT: usize = 128;
 
 pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
@@ -45,12 +45,12 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
         async move { client.register_batch(worker, &instances, TTL).await }
     };
     let done = closed_loop(&cluster, MANY_IN_FLIGHT, duration, many).await?;
-    let case = format!("{}, {PER_SERVICE} in one call", replicas(servers));
+    let case = format!("{}, batches of {PER_SERVICE}", replicas(servers));
     trial.record_loop(&case, &done, PER_SERVICE);
     Ok(())
 }
 
-/// Registers instances for another workload, with one instance in each call.
+/// Registers instances individually, as setup for other workloads.
 pub(super) async fn register_all(
     client: &Arc<dyn Client>,
     instances: impl Iterator<Item = Instance> + Send,

@@ -1,4 +1,4 @@
-//! Many rollouts bake at once: the CPU time of the leader, against the same load without them.
+//! Measures the leader CPU that many concurrent rollouts add under the same traffic.
 
 mod callers;
 pub(crate) mod dependencies;
@@ -21,15 +21,15 @@ use crate::counting_channel::Channels;
 use crate::error::{Error, Result};
 use crate::fixtures::{Instance, group_name, service_name};
 
-pub(crate) const ADDED_CPU: &str = "leader CPU of the rollouts, % of a core";
+pub(crate) const ADDED_CPU: &str = "added leader CPU (% of a core)";
 const REPLICAS: usize = 3;
 const PER_GROUP: usize = 10;
-/// Number of calls in flight while the services are registered.
+/// Registration concurrency during setup.
 const PREPARING_IN_FLIGHT: usize = 16;
-/// How long a rollout may take to judge its first calls.
+/// How long to wait for a rollout's first analysis results.
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A service, with the instances of its control and those of its canary.
+/// A service with its control and canary instances.
 #[derive(Clone, Debug)]
 struct Service {
     name: String,
@@ -58,7 +58,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let mut callers = callers::start(&channels, &services).await?;
     let mut client = RolloutsClient::new(channels.get(0));
 
-    // The callers get their first views, and each instance its totals.
+    // Warm up until callers have their first views and every instance has request totals.
     sleep(profile.rollout_duration / 6).await;
     let without = leader_cpu(&cluster, profile.rollout_duration / 3).await?;
     for service in &services {
@@ -68,19 +68,19 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let with = leader_cpu(&cluster, profile.rollout_duration).await?;
     wait_until_analyzed(&mut client, &services).await?;
     if let Some(ended) = callers.try_join_next() {
-        ended.map_err(Error::other("a caller"))??;
+        ended.map_err(Error::other("join a caller task"))??;
     }
 
     let case = format!("{} rollouts", services.len());
-    trial.record(&case, "leader CPU without them, % of a core", without);
-    trial.record(&case, "leader CPU with them, % of a core", with);
+    trial.record(&case, "leader CPU without rollouts (% of a core)", without);
+    trial.record(&case, "leader CPU with rollouts (% of a core)", with);
     trial.record(&case, ADDED_CPU, with - without);
     Ok(())
 }
 
 async fn register(client: &dyn Client, services: &[Service]) -> Result<()> {
     let register = |number: usize| async move {
-        // The first group of a service gets all calls.
+        // Register the control first, since a service's first group receives all traffic.
         for group in &services[number].groups {
             client.register_batch(number, group, TTL).await?;
         }
@@ -91,7 +91,7 @@ async fn register(client: &dyn Client, services: &[Service]) -> Result<()> {
     registered.try_collect().await
 }
 
-/// Starts a rollout at its bake. This is the longest step, and the one with the most analysis.
+/// Starts a rollout at its bake step, which is the longest and most expensive to analyze.
 async fn start(
     client: &mut RolloutsClient<Channel>,
     service: &Service,
@@ -110,10 +110,11 @@ async fn start(
         ..StartRolloutRequest::default()
     };
     let started = client.start_rollout(request).await;
-    started.map(drop).map_err(Error::call("starting a rollout"))
+    started.map(drop).map_err(Error::call("start a rollout"))
 }
 
-/// Waits until each rollout has judged calls. Fails if one is not progressing: it would cost less.
+/// Waits until every rollout has analyzed some traffic. Fails if one isn't progressing, since that
+/// would understate the cost.
 async fn wait_until_analyzed(
     client: &mut RolloutsClient<Channel>,
     services: &[Service],
@@ -122,7 +123,7 @@ async fn wait_until_analyzed(
         let started_at = Instant::now();
         while !is_analyzed(client, &service.name).await? {
             if started_at.elapsed() > ANALYSIS_TIMEOUT {
-                let what = format!("the first interval of {}", service.name);
+                let what = format!("canary analysis of {}", service.name);
                 return Err(Error::Timeout(what, ANALYSIS_TIMEOUT));
             }
             sleep(Duration::from_millis(100)).await;
@@ -134,7 +135,7 @@ async fn wait_until_analyzed(
 async fn is_analyzed(client: &mut RolloutsClient<Channel>, service: &str) -> Result<bool> {
     let key = Some(Key::Service(service.to_owned()));
     let response = client.get_rollout(GetRolloutRequest { key }).await;
-    let response = response.map_err(Error::call("getting a rollout"))?;
+    let response = response.map_err(Error::call("get a rollout"))?;
     let rollout = response.into_inner().rollout.unwrap_or_default();
     if rollout.state() != RolloutState::Progressing {
         let (state, message) = (rollout.state(), &rollout.message);
@@ -145,7 +146,7 @@ async fn is_analyzed(client: &mut RolloutsClient<Channel>, service: &str) -> Res
     Ok(analyses.any(|analysis| analysis.canary_requests > 0))
 }
 
-/// The CPU time of the leader during `duration`, in percent of a core.
+/// Measures the leader's CPU usage over `duration`, as a percentage of one core.
 async fn leader_cpu(cluster: &Cluster<'_>, duration: Duration) -> Result<f64> {
     let (leader, _) = cluster.leader().await?;
     let process = &cluster.servers[leader];

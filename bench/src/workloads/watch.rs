@@ -1,4 +1,4 @@
-//! Changes a service. Measures the time until the last of many watchers receives the change.
+//! Measures how long a change takes to reach all of a service's watchers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,9 +13,9 @@ use crate::error::{Error, Result};
 use crate::fixtures::{Instance, pod_name};
 use crate::watchers::{self, Watchers};
 
-pub(crate) const LAST_WATCHER: &str = "last watcher, median, ms";
-pub(crate) const CPU: &str = "server CPU of a change, ms";
-pub(crate) const BYTES: &str = "bytes of a watcher and change, B";
+pub(crate) const LAST_WATCHER: &str = "median time to last watcher (ms)";
+pub(crate) const CPU: &str = "server CPU per change (ms)";
+pub(crate) const BYTES: &str = "update size per watcher (B)";
 const WATCHERS_PER_CONNECTION: usize = 200;
 
 /// The parameters of a measurement.
@@ -28,14 +28,14 @@ struct Case {
 
 #[derive(Clone, Copy, PartialEq)]
 enum Change {
-    /// The weights change. The next change waits for all acks, as a deploy script does.
+    /// Changes the weights, then waits for all acks like a deploy script.
     Weights,
-    /// An instance registers again, with other metadata. The next change does not wait for acks.
+    /// Re-registers an instance with different metadata, without waiting for acks.
     Instance,
 }
 
 impl Change {
-    /// The time from the end of a change to the next one.
+    /// Returns the delay between one change completing and the next starting.
     fn pause(self) -> Duration {
         match self {
             Change::Weights => Duration::from_millis(20),
@@ -55,7 +55,7 @@ pub(super) async fn weights(mut trial: Trial<'_>) -> Result<()> {
     measure(&case, &mut trial).await
 }
 
-/// `factor` multiplies the number of watchers of the profile.
+/// Measures instance changes with `factor` times the profile's watcher count.
 pub(super) async fn instance(mut trial: Trial<'_>, factor: usize) -> Result<()> {
     let watchers = trial.profile.watchers * factor;
     let case = Case {
@@ -85,7 +85,7 @@ async fn measure(case: &Case, trial: &mut Trial<'_>) -> Result<()> {
         service,
         watchers: Watchers::follow(watchers),
     };
-    // The first change is a warm-up. It is not measured.
+    // The first change is an unmeasured warmup.
     changes.make(1).await?;
 
     let (cpu_before, received_before) = (cluster.cpu(), options.received.load(Relaxed));
@@ -103,11 +103,11 @@ async fn measure(case: &Case, trial: &mut Trial<'_>) -> Result<()> {
     trial.record(&case.name, CPU, cpu / count);
     let watchers = case.watchers as f64;
     trial.record(&case.name, BYTES, received / count / watchers);
-    trial.record(&case.name, "memory of a watcher, B", memory / watchers);
+    trial.record(&case.name, "memory per watcher (B)", memory / watchers);
     Ok(())
 }
 
-/// Returns the median. Sorts the values.
+/// Sorts `values` in place and returns the median.
 pub(super) fn median(values: &mut [f64]) -> f64 {
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
@@ -121,8 +121,8 @@ struct Changes<'a> {
 }
 
 impl Changes<'_> {
-    /// Makes the change with this number; the first one has 1. Returns the time until the last
-    /// watcher has it, in milliseconds. A change of weights also waits for all acks.
+    /// Makes change `number`, counting from 1, and returns the milliseconds it took to reach every
+    /// watcher. Weight changes also wait for all acks.
     async fn make(&mut self, number: u32) -> Result<f64> {
         let (case, client, service) = (self.case, &self.client, &self.service);
         let started_at = Instant::now();

@@ -1,5 +1,5 @@
-//! Changes the weights of a service. Compares the server CPU time for xDS clients with that for
-//! callers with the client crate. Each of them has its own connection.
+//! Compares the server CPU cost of a weight change for xDS clients and Rust clients. Each client
+//! has its own connection.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -17,10 +17,10 @@ use crate::error::Result;
 use crate::fixtures::{Instance, PER_SERVICE};
 use crate::watchers::{self, OPENING_MAX, Watchers};
 
-const CRATE: &str = "callers with the crate";
+const CRATE: &str = "Rust clients";
 const XDS: &str = "xDS clients";
 const SERVICE: &str = "xds";
-/// The time after a change, for each caller. All acks arrive in it, so they count for the change.
+/// Delay after each change, per caller, so that ack processing is included in the measurement.
 const PAUSE_PER_CALLER: Duration = Duration::from_micros(50);
 
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
@@ -68,7 +68,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         trial.record(&case, LAST_WATCHER, median(&mut last_watcher));
         trial.record(&case, CPU, cpu / changes);
         trial.record(&case, BYTES, received / changes / count);
-        trial.record(&case, "memory of a caller, B", memory / count);
+        trial.record(&case, "memory per caller (B)", memory / count);
     }
     Ok(())
 }

@@ -132,22 +132,32 @@ fn revocation_warnings(
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     if response.changed && response.connections == 0 && response.instance_count == 0 {
-        warnings.push(format!("this identity had no connections or registered instances. If you misspelled it, \
-             undo with: trimtab auth restore {identity}"));
+        warnings.push(format!(
+            "this identity had no connections or registered instances. If you misspelled it, \
+             undo with: trimtab auth restore {identity}"
+        ));
     }
     if replicas.iter().any(|replica| replica.accepts_plaintext) {
-        warnings.push("the revoked client can still connect over plaintext, with full permissions. To \
-             prevent that, restart all replicas without --allow-plaintext".to_owned());
+        warnings.push(
+            "the revoked client can still connect over plaintext, with full permissions. To \
+             prevent that, restart all replicas without --allow-plaintext"
+                .to_owned(),
+        );
     }
     if response.is_replica {
-        warnings.push("newly started clients will trust the revoked replica until its certificate expires. \
+        warnings.push(
+            "newly started clients will trust the revoked replica until its certificate expires. \
              Remove its address from TRIMTAB_ENDPOINTS, DNS and xDS configurations, or replace \
-             the CA".to_owned());
+             the CA"
+                .to_owned(),
+        );
     }
     for replica in replicas.iter().filter(|replica| !replica.reachable) {
         let id = replica.id;
-        warnings.push(format!("replica {id} is unreachable and may accept {identity} until it reconnects to its \
-             peers. Stop it if it is running but partitioned"));
+        warnings.push(format!(
+            "replica {id} is unreachable and may accept {identity} until it reconnects to its \
+             peers. Stop it if it is running but partitioned"
+        ));
     }
     warnings
 }

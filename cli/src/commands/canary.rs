@@ -74,9 +74,13 @@ fn share(text: &str) -> Result<CanaryShare, String> {
     if text == "even" {
         return Ok(CanaryShare::Even);
     }
-    let percent: Percent = text.parse().map_err(|error| format!("{error} (or use `even`)"))?;
+    let percent: Percent = text
+        .parse()
+        .map_err(|error| format!("{error} (or use `even`)"))?;
     match percent.basis_points() {
-        0 => Err("the share must be at least 0.01%; to remove a canary, use `trimtab rollback`".into()),
+        0 => Err(
+            "the share must be at least 0.01%; to remove a canary, use `trimtab rollback`".into(),
+        ),
         share => Ok(CanaryShare::BasisPoints(share)),
     }
 }

@@ -217,9 +217,10 @@ fn check_replacement(
              certificate",
             args.ca.display()
         );
-        return Err(CliError::new(ErrorReason::Rejected, message)
-            .hint("select the correct CA with --ca, or add this one to every ca.crt first; see \
-                 docs/guides/certificates.md"));
+        return Err(CliError::new(ErrorReason::Rejected, message).hint(
+            "select the correct CA with --ca, or add this one to every ca.crt first; see \
+                 docs/guides/certificates.md",
+        ));
     }
 
     // Without a readable certificate, there is nothing to overwrite by accident.
@@ -232,10 +233,12 @@ fn check_replacement(
         .as_ref()
         .is_some_and(|role| *role != args.role)
     {
-        let message = format!("{directory} already contains a certificate for {}", previous.identity());
-        return Err(
-            CliError::new(ErrorReason::Rejected, message).hint("choose a different directory with --out")
+        let message = format!(
+            "{directory} already contains a certificate for {}",
+            previous.identity()
         );
+        return Err(CliError::new(ErrorReason::Rejected, message)
+            .hint("choose a different directory with --out"));
     }
 
     let lifetime = Duration::from_secs(previous.certificate().lifetime());
@@ -246,8 +249,11 @@ fn cluster(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
     let ca = args.out.join("ca");
     let authority = Authority::new().map_err(failed)?;
     authority.write(&ca).map_err(|error| {
-        CliError::new(ErrorReason::Failed, format!("failed to write the CA to {}: {error}", ca.display()))
-            .hint("to issue more certificates from an existing CA, use `trimtab cert issue`")
+        CliError::new(
+            ErrorReason::Failed,
+            format!("failed to write the CA to {}: {error}", ca.display()),
+        )
+        .hint("to issue more certificates from an existing CA, use `trimtab cert issue`")
     })?;
 
     let mut written = Vec::new();
@@ -274,9 +280,14 @@ fn cluster(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
         );
         for certificate in written {
             let role = certificate.role.as_deref().unwrap_or_default();
-            text.push_str(&format!("{}: {role}, expires {}\n", certificate.directory, certificate.expires_at));
+            text.push_str(&format!(
+                "{}: {role}, expires {}\n",
+                certificate.directory, certificate.expires_at
+            ));
         }
-        let operator_directory = written.last().map_or("", |certificate| &certificate.directory);
+        let operator_directory = written
+            .last()
+            .map_or("", |certificate| &certificate.directory);
         text + &format!(
             "Start each replica with --tls set to its directory. To use your operator \
              certificate: export TRIMTAB_TLS={operator_directory}\n"
@@ -304,7 +315,12 @@ pub(crate) fn issue(
 /// Returns a `map_err` adapter for failures to write a certificate to `directory`.
 pub(crate) fn write_error(directory: &Path) -> impl FnOnce(io::Error) -> CliError {
     let directory = directory.display();
-    move |error| CliError::new(ErrorReason::Failed, format!("failed to write to {directory}: {error}"))
+    move |error| {
+        CliError::new(
+            ErrorReason::Failed,
+            format!("failed to write to {directory}: {error}"),
+        )
+    }
 }
 
 fn show(directory: &Path, output: Output) -> Result<(), CliError> {

@@ -63,7 +63,9 @@ pub(crate) async fn run(
 ) -> Result<(), CliError> {
     let listen = args.listen;
     if !listen.ip().is_loopback() {
-        let message = format!("--listen {listen} must be a loopback address, because the proxy does not serve TLS");
+        let message = format!(
+            "--listen {listen} must be a loopback address, because the proxy does not serve TLS"
+        );
         let error = CliError::new(ErrorReason::InvalidArgument, message);
         return Err(error.hint("for remote access, forward the port with ssh -L"));
     }

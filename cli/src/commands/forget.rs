@@ -69,7 +69,10 @@ pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliE
                 return Err(change::error(error, &options));
             }
             Err(error) => {
-                let done = format!("services forgotten before the error: {}", forgotten.join(", "));
+                let done = format!(
+                    "services forgotten before the error: {}",
+                    forgotten.join(", ")
+                );
                 return Err(change::error(error, &options).hint(done));
             }
         }

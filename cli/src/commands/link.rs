@@ -132,9 +132,10 @@ async fn reject_self_link(from: &str, local: &AdminClient, remote: &AdminClient)
         match tokio::try_join!(local.cluster_id(), remote.cluster_id()) {
             Ok((local_id, remote_id)) if local_id == remote_id => {
                 let message = format!("--from {from} points to the local registry");
-                return CliError::new(ErrorReason::InvalidArgument, message)
-                    .hint("set --from to the remote region's registry and --endpoints to the local \
-                         one");
+                return CliError::new(ErrorReason::InvalidArgument, message).hint(
+                    "set --from to the remote region's registry and --endpoints to the local \
+                         one",
+                );
             }
             // The registries are distinct. Stay pending, since returning would stop the link.
             Ok(_) => return std::future::pending().await,

@@ -29,7 +29,12 @@ pub(crate) fn run(args: &ManArgs, output: Output) -> Result<(), CliError> {
     let directory = args.directory.display();
     let pages = fs::create_dir_all(&args.directory)
         .and_then(|()| write_pages(&command, &args.directory))
-        .map_err(|error| CliError::new(ErrorReason::Failed, format!("failed to write man pages to {directory}: {error}")))?;
+        .map_err(|error| {
+            CliError::new(
+                ErrorReason::Failed,
+                format!("failed to write man pages to {directory}: {error}"),
+            )
+        })?;
     output.result(&pages, |pages| {
         format!("{directory}: {} man pages\n", pages.len())
     })

@@ -360,9 +360,18 @@ mod tests {
     #[test]
     fn invalid_setting_error_describes_valid_values() {
         for (flags, expected) in [
-            (["--subset-size", "0"], "expected a positive number or `all`"),
-            (["--eject-after", "-1"], "expected a positive number or `off`"),
-            (["--max-ejected", "0"], "not a whole percentage from 1 to 100"),
+            (
+                ["--subset-size", "0"],
+                "expected a positive number or `all`",
+            ),
+            (
+                ["--eject-after", "-1"],
+                "expected a positive number or `off`",
+            ),
+            (
+                ["--max-ejected", "0"],
+                "not a whole percentage from 1 to 100",
+            ),
             (
                 ["--max-ejected", "2.5%"],
                 "not a whole percentage from 1 to 100",

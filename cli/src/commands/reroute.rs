@@ -104,10 +104,10 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
         services,
     };
     if !context.output.is_json() && report.services.is_empty() {
-        context
-            .output
-            .note("nothing to change: all routes point to ready instances, and no newer routes \
-                 were reported");
+        context.output.note(
+            "nothing to change: all routes point to ready instances, and no newer routes \
+                 were reported",
+        );
         return Ok(());
     }
     context.output.result(&report, text)?;
@@ -159,7 +159,9 @@ async fn change_all(
             planned.result = Outcome::Unchanged;
         }
     }
-    result.map_err(|failure: CliError| failure.hint("run the command again to reroute the remaining services"))
+    result.map_err(|failure: CliError| {
+        failure.hint("run the command again to reroute the remaining services")
+    })
 }
 
 async fn change_route(
@@ -170,10 +172,7 @@ async fn change_route(
 ) -> Result<(), CliError> {
     let current = context.admin.route(&planned.service).await?;
     if current.route_revision != planned.route_revision {
-        let message = format!(
-            "the route for {} was changed concurrently",
-            planned.service
-        );
+        let message = format!("the route for {} was changed concurrently", planned.service);
         return Err(CliError::new(ErrorReason::Conflict, message));
     }
 

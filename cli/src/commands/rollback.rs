@@ -68,7 +68,11 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
     let send = async |options: &ChangeOptions| {
         let outcome = context.admin.rollback(&targets, options).await?;
         for change in &outcome.changes {
-            let verb = if outcome.dry_run { "would go" } else { "now goes" };
+            let verb = if outcome.dry_run {
+                "would go"
+            } else {
+                "now goes"
+            };
             let route = route_line(change.after());
             let note = format!("traffic for {} {verb} to {route}", change.service);
             context.output.note(&note);

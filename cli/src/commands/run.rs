@@ -215,7 +215,10 @@ pub(crate) async fn run(
         Ok(relay) => plan
             .program
             .extend_env(relay.iter().map(XdsRelay::variable)),
-        Err(error) => tracing::info!(?error, "failed to start the xDS relay; the application won't get an xDS bootstrap"),
+        Err(error) => tracing::info!(
+            ?error,
+            "failed to start the xDS relay; the application won't get an xDS bootstrap"
+        ),
     }
 
     supervise(plan).await?.into_exit_code()
@@ -238,7 +241,8 @@ impl RunArgs {
         let credentials = global.credentials()?;
         let served_credentials = if flags.serves_tls { credentials } else { None };
         if flags.serves_tls && served_credentials.is_none() {
-            let message = "--serves-tls requires the instance's certificate; pass it with --tls DIR";
+            let message =
+                "--serves-tls requires the instance's certificate; pass it with --tls DIR";
             return Err(CliError::invalid_argument(message));
         }
         let check = Check::parse(&self.checks.check, &address, served_credentials.as_ref())
@@ -283,8 +287,7 @@ impl RunArgs {
         let delay = self.shutdown.drain_delay;
         let drain_timeout = match self.shutdown.drain_timeout {
             Some(timeout) if delay > Some(timeout) => {
-                let message =
-                    "--drain-delay is longer than --drain-timeout";
+                let message = "--drain-delay is longer than --drain-timeout";
                 return Err(CliError::new(ErrorReason::InvalidArgument, message)
                     .hint("increase --drain-timeout or omit it"));
             }

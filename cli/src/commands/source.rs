@@ -128,13 +128,21 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
         Command::Allow(args) => {
             let options = args.change.options(false);
             let response = admin.allow_source(&args.message(), &options).await;
-            let subject = format!("{} is allowed to provide instances for {}", args.name(), args.service);
+            let subject = format!(
+                "{} is allowed to provide instances for {}",
+                args.name(),
+                args.service
+            );
             (options, response, subject)
         }
         Command::Deny(DenyArgs { args, force }) => {
             let options = args.change.options(*force);
             let response = admin.deny_source(&args.message(), &options).await;
-            let subject = format!("{} is not allowed to provide instances for {}", args.name(), args.service);
+            let subject = format!(
+                "{} is not allowed to provide instances for {}",
+                args.name(),
+                args.service
+            );
             (options, response, subject)
         }
         Command::Remove(args) => {

@@ -91,7 +91,10 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
             context.warn_if_stale(possibly_stale);
             let after = format_duration(started.elapsed());
             let message = format!("{summary} after {after}, expected at least {}", args.ready);
-            let hint = format!("to list the instances, run `trimtab resolve {}`", args.service);
+            let hint = format!(
+                "to list the instances, run `trimtab resolve {}`",
+                args.service
+            );
             return Err(CliError::new(ErrorReason::NotReady, message).hint(hint));
         }
 

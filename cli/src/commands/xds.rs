@@ -162,7 +162,9 @@ pub(crate) async fn run(
 
     if args.reader == ClientKind::Grpc {
         for service in &args.services {
-            context.output.note(&format!("use the gRPC target xds:///{service}"));
+            context
+                .output
+                .note(&format!("use the gRPC target xds:///{service}"));
         }
     }
 

@@ -148,7 +148,10 @@ mod tests {
         );
         let author = |identity, actor, reason| author(true, identity, actor, reason);
         assert_eq!(author(ann, "ann@laptop", "why"), " by operator/ann: why");
-        assert_eq!(author(ann, "bob", ""), " by operator/ann (claims to be bob)");
+        assert_eq!(
+            author(ann, "bob", ""),
+            " by operator/ann (claims to be bob)"
+        );
         let other = "spiffe://corp/operator/ann";
         assert_eq!(author(other, "", ""), format!(" by {other}"));
     }

@@ -94,7 +94,9 @@ impl Verifier {
         let found = self.length;
         if end.length != found {
             let expected = end.length;
-            return Err(malformed(&format!("expected {expected} bytes, got {found}")));
+            return Err(malformed(&format!(
+                "expected {expected} bytes, got {found}"
+            )));
         }
         if end.checksum != self.checksum.finish() {
             return Err(malformed("checksum mismatch"));
@@ -151,6 +153,10 @@ mod tests {
             ..Verifier::default()
         };
         let more = verifier.take(Some(Part::Chunk(Bytes::from_static(b"x"))));
-        assert!(more.unwrap_err().to_string().contains("size limit exceeded"));
+        assert!(
+            more.unwrap_err()
+                .to_string()
+                .contains("size limit exceeded")
+        );
     }
 }

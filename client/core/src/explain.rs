@@ -377,9 +377,7 @@ impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Unreachable => "unreachable, traffic fails over to other groups",
-            Self::Panic => {
-                "panic mode: less than 50% healthy, using all connected instances"
-            }
+            Self::Panic => "panic mode: less than 50% healthy, using all connected instances",
             Self::SuspectsOnly => "no ready instance is connected, using suspect instances",
             Self::Failover => "includes failover traffic from an unreachable group",
         })

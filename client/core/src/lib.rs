@@ -13,7 +13,10 @@
 
 #![cfg_attr(
     test,
-    allow(clippy::disallowed_methods, reason = "tests need an arbitrary start time")
+    allow(
+        clippy::disallowed_methods,
+        reason = "tests need an arbitrary start time"
+    )
 )]
 
 pub mod backoff;

@@ -183,7 +183,10 @@ mod tests {
         tokio::task::yield_now().await;
         tokio::time::advance(Duration::from_secs(3_600)).await;
         tokio::task::yield_now().await;
-        assert!(!waiting.is_finished(), "the pause used up the whole timeout");
+        assert!(
+            !waiting.is_finished(),
+            "the pause used up the whole timeout"
+        );
         let started = Instant::now();
         waiting.await.unwrap();
         assert!(started.elapsed() >= time * 3 / 4, "{:?}", started.elapsed());

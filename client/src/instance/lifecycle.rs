@@ -263,7 +263,9 @@ async fn drain(registration: &Registration, limit: Duration) {
 async fn deregister(registration: Registration) {
     match timeout(DEFAULT_TIMEOUT, registration.deregister()).await {
         Ok(Ok(())) => tracing::info!("stopped"),
-        Ok(Err(error)) => tracing::warn!(%error, "failed to deregister; leaving the lease to expire"),
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "failed to deregister; leaving the lease to expire")
+        }
         Err(_) => tracing::warn!("deregistration timed out; leaving the lease to expire"),
     }
 }

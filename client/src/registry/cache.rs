@@ -166,8 +166,7 @@ impl Cache {
 
     fn read_file(&self, path: &Path, service: &str) -> Result<ViewState, String> {
         let bytes = fs::read(path).map_err(|error| error.to_string())?;
-        let cached =
-            CachedView::decode(Bytes::from(bytes)).map_err(|error| error.to_string())?;
+        let cached = CachedView::decode(Bytes::from(bytes)).map_err(|error| error.to_string())?;
 
         if cached.update.service != service {
             return Err(format!("belongs to service {:?}", cached.update.service));

@@ -46,7 +46,9 @@ impl Connector {
     ///
     /// Incrementing `generation` rotates which address is tried first.
     pub(super) async fn connect(&self, generation: usize) -> Result<ClientStream, ConnectError> {
-        let mut failure = ConnectError::Io(io::Error::other("the hostname did not resolve to any address"));
+        let mut failure = ConnectError::Io(io::Error::other(
+            "the hostname did not resolve to any address",
+        ));
         let limit = self.timeout.get();
 
         for address in rotated(self.addresses().await?, generation) {

@@ -113,7 +113,9 @@ fn log(reason: &DisconnectReason, was_established: bool, replica: &str) {
     match reason {
         DisconnectReason::Idle => {}
         DisconnectReason::GoingAway(_) => tracing::debug!(%replica, "the replica is shutting down"),
-        DisconnectReason::MaxAge => tracing::debug!(%replica, "watch stream reached its maximum age; reconnecting"),
+        DisconnectReason::MaxAge => {
+            tracing::debug!(%replica, "watch stream reached its maximum age; reconnecting")
+        }
         DisconnectReason::Stale | DisconnectReason::LostLeader => {
             tracing::debug!(%replica, "the replica has no leader")
         }

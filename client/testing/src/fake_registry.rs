@@ -60,6 +60,7 @@ impl FakeRegistry {
     /// Starts an empty registry on an ephemeral port on 127.0.0.1.
     ///
     /// # Errors
+    ///
     /// Returns an error if no port can be bound.
     pub async fn start() -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
@@ -93,6 +94,7 @@ impl FakeRegistry {
     /// As in a real registry, a group that loses its weight becomes a standby group.
     ///
     /// # Errors
+    ///
     /// Returns [`Error::Invalid`] unless the weights sum to 10,000 or 0.
     pub fn publish(&self, service: FakeService) -> Result<u64, Error> {
         self.shared.update(|state| state.publish(service))
@@ -101,6 +103,7 @@ impl FakeRegistry {
     /// Modifies an existing service, and returns the new revision.
     ///
     /// # Errors
+    ///
     /// Returns [`Error::NotFound`] if the service doesn't exist, or [`Error::Invalid`] if the new
     /// weights sum to neither 10,000 nor 0.
     pub fn change(
@@ -133,6 +136,7 @@ impl FakeRegistry {
     /// Waits until `condition` holds, and returns the snapshot that satisfied it.
     ///
     /// # Errors
+    ///
     /// Returns [`Error::DeadlineExceeded`] after one minute, with `description` in its message.
     pub async fn until(
         &self,
@@ -210,6 +214,7 @@ impl FakeRegistry {
     /// Restarts the registry with the same address and state.
     ///
     /// # Errors
+    ///
     /// Returns an error if the port can't be bound within a minute.
     pub async fn restart(&mut self) -> io::Result<()> {
         self.stop().await;

@@ -169,6 +169,7 @@ impl FakeService {
     /// Prepares the service to replace `before` at `revision`, carrying over its route history.
     ///
     /// # Errors
+    ///
     /// Returns [`Error::Invalid`] unless the weights sum to 10,000 or 0.
     pub(crate) fn with_revision(
         mut self,

@@ -1,11 +1,11 @@
-//! Runs the examples of the client crate with a real registry.
+//! Runs the client crate's examples against a real registry.
 
 #![allow(
     clippy::expect_used,
     clippy::panic,
     clippy::unwrap_used,
     clippy::print_stdout,
-    reason = "a test fails by panicking, and so does what sets it up"
+    reason = "tests and their helpers report failures by panicking"
 )]
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ mod ports;
 mod storefront;
 mod traces;
 
-/// A running example. It is killed when this is dropped.
+/// A running example, killed on drop.
 struct Example(Process);
 
 impl Example {
@@ -31,7 +31,7 @@ impl Example {
         Example(Process::start_with_lines(name, command))
     }
 
-    /// Reads lines until one contains all `parts`. Returns that line.
+    /// Skips output until a line contains all of `parts`, and returns that line.
     fn expect_line(&self, parts: &[&str]) -> String {
         loop {
             let line = self.0.line();
@@ -43,7 +43,7 @@ impl Example {
         }
     }
 
-    /// Sends SIGTERM, because programs that a shell starts in the background ignore SIGINT.
+    /// Sends SIGTERM, because a shell's background jobs ignore SIGINT.
     fn terminate(&self) {
         self.0.signal(Signal::TERM);
     }
@@ -53,7 +53,7 @@ impl Example {
         assert!(status.success(), "{status}");
     }
 
-    /// Stops the example. Panics if one of its calls failed.
+    /// Stops the example and asserts that its remaining output reports no failed requests.
     fn assert_no_failures(mut self) {
         self.terminate();
         self.0.wait();
@@ -75,7 +75,7 @@ async fn fetch(url: &str) -> reqwest::Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_caller_follows_a_switch_between_instances_that_come_and_go() {
+async fn caller_follows_a_blue_green_switch() {
     let cluster = Cluster::start(1).await;
     let endpoints = cluster.endpoints();
     let caller = Example::run("caller", "", &endpoints);
@@ -97,7 +97,7 @@ async fn a_caller_follows_a_switch_between_instances_that_come_and_go() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn instance_registers_when_the_registry_returns_and_ends_in_order_on_sigterm() {
+async fn instance_registers_after_a_registry_outage_and_drains_on_sigterm() {
     let mut cluster = Cluster::start(1).await;
     let endpoints = cluster.endpoints();
     cluster.stop(1).await;
@@ -111,7 +111,7 @@ async fn instance_registers_when_the_registry_returns_and_ends_in_order_on_sigte
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_stops_in_order_fails_no_call() {
+async fn graceful_shutdown_drops_no_requests() {
     let cluster = Cluster::start(1).await;
     let endpoints = cluster.endpoints();
     let first = Example::run("instance", "v1", &endpoints);
@@ -121,11 +121,10 @@ async fn a_server_that_stops_in_order_fails_no_call() {
     let second = Example::run("instance", "v1", &endpoints);
     second.expect_line(&["INFO", "registered"]);
     first.terminate();
-    first.expect_line(&["told to stop"]);
+    first.expect_line(&["draining: shutdown requested"]);
     first.expect_line(&["drained"]);
     first.expect_line(&["stopped"]);
     first.assert_exits_cleanly();
-    // This reads all remaining lines of the caller.
     caller.assert_no_failures();
 }
 

@@ -1,4 +1,4 @@
-//! The example with an admin port.
+//! Tests the `multiple_ports` example, which has a separate admin port.
 
 use trimtab_client::Client;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;

@@ -1,5 +1,4 @@
-//! A canary release whose instances all fail: which calls fail, and the share that the canary
-//! keeps.
+//! Retries and traffic share when every canary instance is failing.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +13,10 @@ use trimtab_tests::traffic::get;
 use crate::instance::{Fault, Instance};
 use crate::resilience::retry_safe;
 
-/// The share of the canary, in basis points.
+/// The canary's weight, in basis points.
 const SHARE: u32 = 1_000;
 
-/// The number of calls before the canary starts.
+/// Number of requests sent before the canary starts.
 const BEFORE: u64 = 1;
 
 struct Fixture {
@@ -27,8 +26,7 @@ struct Fixture {
     client: Client,
 }
 
-/// Starts three instances of v1, and this many instances of the canary v2. All instances of the
-/// canary have the fault.
+/// Starts three healthy v1 instances and a v2 canary whose instances all have `fault`.
 async fn failing_canary(instances: usize, fault: Fault) -> Fixture {
     let cluster = Cluster::start(1).await;
     let old = Instance::registered(&cluster, "v1", 3).await;
@@ -51,7 +49,7 @@ async fn failing_canary(instances: usize, fault: Fault) -> Fixture {
     let revision = shifted.unwrap().revision;
     let balancer = client.service("catalog").connect().await.unwrap();
     eventually(
-        "the use of the new weights",
+        "the new weights to take effect",
         async || balancer.revision(),
         |used| *used >= revision,
     )
@@ -83,7 +81,7 @@ async fn no_retry_safe_request_fails(instances: usize) {
         let response = get(&catalog, item_id).await.unwrap();
         assert_eq!(response.group, "v1");
     }
-    // First attempts follow the weights. Retries are additional calls.
+    // The canary still gets its full share of first attempts, and v1 serves the retries.
     let canary_count: u64 = fixture.canary.iter().map(Instance::requests).sum();
     let old_count: u64 = fixture.old.iter().map(Instance::requests).sum();
     assert_eq!(old_count, 1_000 + BEFORE);
@@ -92,19 +90,18 @@ async fn no_retry_safe_request_fails(instances: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_idempotent_call_fails_when_the_only_canary_instance_fails() {
+async fn idempotent_requests_succeed_when_the_only_canary_instance_fails() {
     no_retry_safe_request_fails(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_idempotent_call_fails_when_all_four_canary_instances_fail() {
+async fn idempotent_requests_succeed_when_all_canary_instances_fail() {
     no_retry_safe_request_fails(4).await;
 }
 
-/// The canary keeps the share that the operator set. Its only instance is not ejected, so the
-/// operator sees the failures.
+/// Ejecting the canary's only instance would override its weight and hide the failures.
 #[tokio::test(flavor = "multi_thread")]
-async fn only_instance_of_a_canary_keeps_its_share_when_it_fails() {
+async fn failing_single_instance_canary_keeps_its_share() {
     let fixture = failing_canary(1, Fault::Error(Code::Internal)).await;
     let balancer = fixture.client.service("catalog").connect().await.unwrap();
     let catalog = CatalogClient::new(balancer.clone());
@@ -114,7 +111,7 @@ async fn only_instance_of_a_canary_keeps_its_share_when_it_fails() {
     }
     assert!(
         (99..=101).contains(&failed),
-        "{failed} of 1,000 calls failed"
+        "{failed} of 1,000 requests failed"
     );
     assert_eq!(fixture.canary[0].requests(), failed as u64);
     assert_eq!(share_of(&balancer, "v2"), 10.0);

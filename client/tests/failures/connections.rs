@@ -20,7 +20,7 @@ async fn shift(cluster: &Cluster, shift: ServiceShift) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_call_to_a_new_group_finds_a_connection() {
+async fn caller_connects_to_a_new_group_before_it_receives_traffic() {
     let cluster = Cluster::start(1).await;
     let _old = Instance::registered(&cluster, "v1", 2).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
@@ -28,7 +28,7 @@ async fn the_first_call_to_a_new_group_finds_a_connection() {
     get(&catalog, 1).await.unwrap();
     let new = Instance::registered(&cluster, "v2", 2).await;
     eventually(
-        "connections to a group that gets no calls yet",
+        "connections to the dark group",
         async || new.iter().map(Instance::connections).collect::<Vec<_>>(),
         |connections| *connections == [1, 1],
     )
@@ -40,7 +40,7 @@ async fn the_first_call_to_a_new_group_finds_a_connection() {
         get(&catalog, item_id).await.unwrap();
     }
     let connections: Vec<u64> = new.iter().map(Instance::connections).collect();
-    assert_eq!(connections, [1, 1], "no call opened a connection");
+    assert_eq!(connections, [1, 1], "requests should reuse the connections");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Deadlines, hedges and retries of calls to instances that do not respond.
+//! Deadlines, hedging and retries with unresponsive instances.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use trimtab_tests::traffic::{Catalog, get};
 
 use crate::instance::{Fault, Instance};
 
-/// Starts two instances. The first does not respond.
+/// Starts two instances, the first of which never responds.
 async fn one_stuck() -> (Cluster, Vec<Instance>, Client) {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 2).await;
@@ -22,7 +22,7 @@ async fn one_stuck() -> (Cluster, Vec<Instance>, Client) {
     (cluster, instances, client)
 }
 
-/// Makes calls until one goes to the stuck instance first. Returns the duration of that call.
+/// Sends requests until one hits the stuck instance, and returns that request's latency.
 async fn until_stuck(catalog: &Catalog, stuck: &Instance) -> Duration {
     loop {
         let (before, started) = (stuck.requests(), Instant::now());
@@ -33,14 +33,14 @@ async fn until_stuck(catalog: &Catalog, stuck: &Instance) -> Duration {
     }
 }
 
-/// Whether the call reached its deadline. A tonic server also enforces the deadline, with
-/// CANCELLED, and may be faster.
+/// Returns whether the request timed out. tonic servers also enforce the deadline, so their
+/// `CANCELLED` can arrive before the client's timer fires.
 fn is_timeout(status: &Status) -> bool {
     matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hedge_goes_to_another_instance_with_the_time_that_is_left() {
+async fn hedge_goes_to_another_instance_with_the_remaining_timeout() {
     const TOTAL: Duration = Duration::from_secs(9);
     const DELAY: Duration = Duration::from_secs(1);
     let (_cluster, instances, client) = one_stuck().await;
@@ -61,7 +61,7 @@ async fn hedge_goes_to_another_instance_with_the_time_that_is_left() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn attempt_timeout_ends_an_attempt_and_retries() {
+async fn attempt_timeout_triggers_a_retry() {
     let (_cluster, instances, client) = one_stuck().await;
     let policy = RetryPolicy::default().attempt_timeout(Duration::from_millis(50));
     let service = client.service("catalog").idempotent(true).retry(policy);
@@ -85,7 +85,7 @@ async fn hedge_goes_to_an_instance_that_connects_later() {
     }
     instances[0].fail(Fault::Stuck);
     let heals = async {
-        // This is later than the hedge delay of 50 ms.
+        // Recover well after the 50 ms hedge delay.
         tokio::time::sleep(Duration::from_millis(300)).await;
         instances[1].heal();
     };
@@ -94,10 +94,9 @@ async fn hedge_goes_to_an_instance_that_connects_later() {
     assert_eq!(served_by.unwrap().instance_id, "v1-1");
 }
 
-/// The process of the instance hangs. The client detects this with a second connection, and ends
-/// the call.
+/// The client detects the frozen process by probing it with a second connection.
 #[tokio::test(flavor = "multi_thread")]
-async fn call_without_deadline_to_frozen_instance_ends() {
+async fn request_to_frozen_instance_fails_even_without_a_deadline() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 1).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
@@ -105,12 +104,12 @@ async fn call_without_deadline_to_frozen_instance_ends() {
     get(&catalog, 1).await.unwrap();
     instances[0].fail(Fault::Frozen);
     let ended = timeout(WAIT_TIMEOUT, get(&catalog, 1)).await;
-    let status = ended.expect("the call ends").unwrap_err();
+    let status = ended.expect("no hang").unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn first_response_of_hedged_attempts_counts() {
+async fn original_attempt_can_win_against_its_hedge() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 2).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
@@ -129,7 +128,7 @@ async fn first_response_of_hedged_attempts_counts() {
         *requests == [1, 1]
     })
     .await;
-    // The first attempt has the longer time limit.
+    // The first attempt was sent earlier, so it carried the longer timeout.
     let first = if instances[0].remaining_timeout() > instances[1].remaining_timeout() {
         &instances[0]
     } else {
@@ -143,7 +142,7 @@ async fn first_response_of_hedged_attempts_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn call_that_is_not_idempotent_has_one_attempt_until_its_deadline() {
+async fn non_idempotent_request_times_out_without_a_retry() {
     let (_cluster, instances, client) = one_stuck().await;
     instances[1].fail(Fault::Stuck);
     let mut catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());

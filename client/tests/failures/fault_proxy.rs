@@ -1,4 +1,4 @@
-//! A TCP proxy in front of an instance. It simulates faults of networks and hosts.
+//! A TCP proxy that injects network and host faults in front of an instance.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,18 +16,17 @@ use trimtab_tests::address::unused_address;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProxyMode {
     Clear,
-    /// No bytes arrive in either direction, and no connection is closed. This is like a host
-    /// without power, or a process that was stopped (SIGSTOP).
+    /// Stalls both directions without closing connections, like a power loss or SIGSTOP.
     Blocked,
-    /// A connection is reset after this many bytes of responses.
+    /// Resets each connection after this many response bytes.
     ResetAfter(usize),
-    /// The proxy delays each chunk of bytes by this time.
+    /// Delays each chunk by the given duration.
     Delayed(Duration),
-    /// All connections are closed, and nothing listens at the address.
+    /// Closes the listener and all connections.
     Closed,
 }
 
-/// A proxy with an address of its own.
+/// A fault-injecting proxy that listens on its own address.
 pub struct FaultProxy {
     address: SocketAddr,
     mode: watch::Sender<ProxyMode>,
@@ -35,7 +34,7 @@ pub struct FaultProxy {
     relay: JoinHandle<()>,
 }
 
-/// The numbers of connections.
+/// Connection counters.
 #[derive(Default)]
 struct Counts {
     accepted: AtomicU64,
@@ -68,12 +67,12 @@ impl FaultProxy {
         self.address
     }
 
-    /// The number of connections that the proxy has accepted.
+    /// Returns the total number of accepted connections.
     pub fn accepted(&self) -> u64 {
         self.counts.accepted.load(Ordering::SeqCst)
     }
 
-    /// Whether a connection is open.
+    /// Returns whether any connection is open.
     pub fn is_in_use(&self) -> bool {
         self.counts.ended.load(Ordering::SeqCst) < self.accepted()
     }
@@ -99,7 +98,7 @@ async fn relay(
     loop {
         let now = *mode.borrow_and_update();
         if now == ProxyMode::Closed {
-            // Each connection ends in `proxy_connection`.
+            // `proxy_connection` takes care of closing established connections.
             listener = None;
             if mode.changed().await.is_err() {
                 return;
@@ -140,12 +139,12 @@ async fn listen(address: SocketAddr) -> TcpListener {
     }
 }
 
-/// Forwards a connection until either side closes it, or until the passage is `Closed`.
+/// Forwards data until either side disconnects or the mode becomes `Closed`.
 async fn proxy_connection(near: TcpStream, server: SocketAddr, mode: watch::Receiver<ProxyMode>) {
     let far = TcpStream::connect(server).await.unwrap();
     near.set_nodelay(true).unwrap();
     far.set_nodelay(true).unwrap();
-    // When the socket is dropped, the connection is reset, as if the process was killed.
+    // Reset the connection on drop, as if the process had been killed.
     near.set_zero_linger().unwrap();
     let (near_read, near_write) = near.into_split();
     let (far_read, far_write) = far.into_split();

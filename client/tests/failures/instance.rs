@@ -1,4 +1,4 @@
-//! Instances of the demo service with faults in the instance or in its network.
+//! Demo service instances with fault injection.
 
 use std::time::Duration;
 
@@ -9,17 +9,16 @@ use trimtab_tests::instance::{self, Behavior};
 
 use crate::fault_proxy::{FaultProxy, ProxyMode};
 
-/// A fault of an instance or its network.
+/// An instance or network fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The process has ended: its connections are closed, and nothing listens at its address.
+    /// The process has exited, closing its listener and connections.
     Dead,
-    /// The host has no power, or the process was stopped (SIGSTOP): connections stay open, but no
-    /// data arrives.
+    /// Connections stay open but carry no data, as after a power loss or SIGSTOP.
     Frozen,
-    /// The instance accepts connections and calls, but does not respond until [`Instance::heal`].
+    /// The instance accepts requests but doesn't respond until [`Instance::heal`].
     Stuck,
-    /// Each connection is reset during the headers of its first response.
+    /// Each connection is reset partway through its first response's headers.
     Resets,
     /// The instance delays each response by this many milliseconds.
     Slow(u64),
@@ -60,22 +59,22 @@ impl Instance {
         instances
     }
 
-    /// The number of calls that the instance has received.
+    /// Returns the number of requests received.
     pub fn requests(&self) -> u64 {
         self.server.requests()
     }
 
-    /// The number of connections that were opened to the instance.
+    /// Returns the total number of accepted connections.
     pub fn connections(&self) -> u64 {
         self.proxy.accepted()
     }
 
-    /// Whether a caller is connected.
+    /// Returns whether any caller is connected.
     pub fn is_connected(&self) -> bool {
         self.proxy.is_in_use()
     }
 
-    /// The time that was left for the newest call when it was sent. Zero if it had no deadline.
+    /// Returns the timeout sent with the most recent request, or zero if it had none.
     pub fn remaining_timeout(&self) -> Duration {
         let deadline = Deadline::from_headers(self.server.metadata().as_ref());
         deadline.map(Deadline::remaining).unwrap_or_default()
@@ -86,8 +85,8 @@ impl Instance {
             Fault::Dead => (Behavior::Responds, ProxyMode::Closed),
             Fault::Frozen => (Behavior::Responds, ProxyMode::Blocked),
             Fault::Stuck => (Behavior::Hangs, ProxyMode::Clear),
-            // SETTINGS and WINDOW_UPDATE have about 55 bytes. The first response headers end after
-            // 84 bytes or more.
+            // Byte 75 falls within the first response's headers, which follow about 55 bytes of
+            // SETTINGS and WINDOW_UPDATE frames and extend to at least byte 84.
             Fault::Resets => (Behavior::Responds, ProxyMode::ResetAfter(75)),
             Fault::Slow(millis) => {
                 let time = Duration::from_millis(millis);

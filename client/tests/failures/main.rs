@@ -1,5 +1,5 @@
-//! Callers with a real registry, and instances that end, hang, reset connections, are slow, or
-//! return errors.
+//! Tests how callers handle instances that crash, hang, reset connections, slow down or return
+//! errors. These tests use a real registry.
 
 #![allow(missing_docs, unreachable_pub)]
 #![allow(

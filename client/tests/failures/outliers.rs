@@ -1,4 +1,4 @@
-//! Outlier detection: failing instances are ejected up to a maximum, and get calls again later.
+//! Outlier detection: ejection, its limits and recovery.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use trimtab_tests::traffic::{Catalog, Traffic, get};
 use crate::instance::{Fault, Instance};
 use crate::resilience::retry_safe;
 
-/// An ejection that does not end during a test, also on a slow machine.
+/// Returns a policy whose ejections outlast the test, even on a slow machine.
 fn long_ejection() -> OutlierPolicy {
     OutlierPolicy {
         base_ejection: Duration::from_secs(600),
@@ -43,13 +43,13 @@ async fn set_policy(cluster: &Cluster, policy: Policy) {
     set.expect("set");
 }
 
-/// A caller without retries, so that each failure is visible.
+/// Returns a client that doesn't retry, so every failure is visible.
 async fn plain(client: &Client) -> Catalog {
     CatalogClient::new(client.service("catalog").connect().await.unwrap())
 }
 
-/// Makes calls until `instance` has received at least 5, and none of the last 500. Returns the
-/// number of failed calls.
+/// Sends requests until `instance` has received at least 5 in total but none of the last 500.
+/// Returns the number of failures.
 async fn wait_for_ejection(catalog: &Catalog, instance: &Instance) -> u64 {
     let started = Instant::now();
     let (initial, mut failed) = (instance.requests(), 0);
@@ -63,12 +63,12 @@ async fn wait_for_ejection(catalog: &Catalog, instance: &Instance) -> u64 {
             return failed;
         }
         let patient = started.elapsed() < WAIT_TIMEOUT;
-        assert!(patient, "{after} calls to it, {failed} calls failed");
+        assert!(patient, "not ejected after {after} requests, {failed} failures");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_instance_that_fails_five_calls_in_a_row_gets_no_more() {
+async fn instance_is_ejected_after_five_consecutive_failures() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 5).await;
     set(&cluster, long_ejection()).await;
@@ -79,15 +79,14 @@ async fn an_instance_that_fails_five_calls_in_a_row_gets_no_more() {
     }
     instances[0].fail(Fault::Error(Code::Internal));
     let failed = wait_for_ejection(&catalog, &instances[0]).await;
-    assert!((5..=10).contains(&failed), "{failed} calls failed");
+    assert!((5..=10).contains(&failed), "{failed} requests failed");
 }
 
-/// One of three instances hangs. Repeats `call`, which must have a time limit, until that instance
-/// is ejected.
+/// Hangs one of three instances and repeats `call`, which must time out, until it's ejected.
 async fn assert_ejected_on_hang(call: impl AsyncFn(Catalog)) {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 3).await;
-    // With least-loaded balancing, the hung instance would get few calls.
+    // Least-loaded balancing would steer most requests away from the hung instance.
     let round_robin = Policy {
         balancing: Balancing::RoundRobin,
         ..Policy::default()
@@ -117,7 +116,7 @@ async fn assert_ejected_on_hang(call: impl AsyncFn(Catalog)) {
         .expect("five failures");
     // Outlier detection ejects the instance shortly after its last failure.
     eventually(
-        "the ejection of the instance",
+        "the instance to be ejected",
         async || stuck().ejected,
         |ejected| *ejected,
     )
@@ -127,12 +126,12 @@ async fn assert_ejected_on_hang(call: impl AsyncFn(Catalog)) {
 
 const LIMIT: Duration = Duration::from_millis(200);
 
-/// The time after which callers drop a call. A dropped call counts as a failure after 8 times the
-/// usual latency. This is longer, also on a busy machine.
+/// How long callers wait before canceling a request. Cancellation only counts as a failure after 8
+/// times the usual latency, which this exceeds even on a busy machine.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hanging_instance_is_ejected_when_calls_reach_their_deadline() {
+async fn hanging_instance_is_ejected_when_requests_time_out() {
     assert_ejected_on_hang(async |mut catalog| {
         let mut request = Request::new(GetItemRequest { item_id: 1 });
         request.extensions_mut().insert(Deadline::after(LIMIT));
@@ -141,7 +140,7 @@ async fn hanging_instance_is_ejected_when_calls_reach_their_deadline() {
     .await;
 }
 
-/// The server also reads the `grpc-timeout` header, and ends the call with CANCELLED.
+/// The server honors `grpc-timeout` too, and fails the request with `CANCELLED`.
 #[tokio::test(flavor = "multi_thread")]
 async fn hanging_instance_is_ejected_when_its_server_enforces_the_deadline() {
     assert_ejected_on_hang(async |mut catalog| {
@@ -153,7 +152,7 @@ async fn hanging_instance_is_ejected_when_its_server_enforces_the_deadline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hanging_instance_is_ejected_when_callers_drop_their_calls() {
+async fn hanging_instance_is_ejected_when_requests_are_canceled() {
     assert_ejected_on_hang(async |catalog| {
         let _ = timeout(REQUEST_TIMEOUT, get(&catalog, 1)).await;
     })
@@ -173,7 +172,7 @@ async fn recovered_instance_gets_requests_again() {
     let balancer = client.service("catalog").connect().await.unwrap();
     let catalog = CatalogClient::new(balancer.clone());
     instances[0].fail(Fault::Error(Code::Unavailable));
-    // The ejection is too short to be seen in the calls of a slow machine.
+    // Use `explain`, since request counts could miss such a short ejection on a slow machine.
     let ejection = async {
         while !balancer.explain().groups[0]
             .instances
@@ -190,13 +189,13 @@ async fn recovered_instance_gets_requests_again() {
         get(&catalog, 1).await.unwrap();
         assert!(
             started.elapsed() < WAIT_TIMEOUT,
-            "the instance gets no calls"
+            "the instance receives no traffic"
         );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_call_fails_when_half_of_six_fail_and_half_may_be_ejected() {
+async fn requests_succeed_when_failures_reach_the_ejection_limit() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 6).await;
     let half = OutlierPolicy {
@@ -207,8 +206,7 @@ async fn no_call_fails_when_half_of_six_fail_and_half_may_be_ejected() {
     let client = Client::new(&cluster.endpoints()).unwrap();
     let traffic = Traffic::start(&retry_safe(&client).await, 8);
     traffic.wait_for_progress(500).await;
-    // The instances fail one after another. If three failed at once, all three attempts of a call
-    // could fail.
+    // Stagger the failures. With three at once, a request could use up all three of its attempts.
     for instance in &instances[..3] {
         instance.fail(Fault::Error(Code::Internal));
         traffic.wait_for_progress(1_000).await;
@@ -222,7 +220,7 @@ async fn no_call_fails_when_half_of_six_fail_and_half_may_be_ejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn group_whose_instances_all_fail_still_gets_calls() {
+async fn group_still_receives_traffic_when_all_its_instances_fail() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 4).await;
     let all = OutlierPolicy {
@@ -252,7 +250,7 @@ async fn group_whose_instances_all_fail_still_gets_calls() {
         get(&catalog, 1).await.unwrap();
         assert!(
             started.elapsed() < WAIT_TIMEOUT,
-            "an instance gets no calls"
+            "an instance receives no traffic"
         );
     }
 }

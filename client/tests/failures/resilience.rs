@@ -1,4 +1,4 @@
-//! No idempotent call fails while enough instances are healthy.
+//! Idempotent requests must succeed as long as enough instances are healthy.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use trimtab_tests::traffic::{Catalog, Traffic};
 
 use crate::instance::{Fault, Instance};
 
-/// The time limit of a call. Longer than a caller needs to detect a hung instance.
+/// Request timeout, long enough for a caller to detect a hung instance.
 const TIMEOUT: Duration = Duration::from_secs(9);
 
-/// How long an instance hangs. Longer than a caller needs to detect it. The first calls detect
-/// other faults.
+/// How long to keep an instance hung so that callers detect it. Other faults need no wait, because
+/// the first few requests reveal them.
 const HANG_TIME: Duration = Duration::from_secs(9);
 
 const CALLERS: usize = 16;
@@ -25,7 +25,7 @@ pub async fn retry_safe(client: &Client) -> Catalog {
     CatalogClient::new(service.connect().await.unwrap())
 }
 
-/// A caller with idempotent calls, and without time limits.
+/// Returns a client that retries but has no timeout or hedging.
 async fn without_timeouts(client: &Client) -> Catalog {
     CatalogClient::new(
         client
@@ -37,8 +37,7 @@ async fn without_timeouts(client: &Client) -> Catalog {
     )
 }
 
-/// Makes calls while the instances `faulty` have a fault, and after they recovered. Panics if a
-/// call fails.
+/// Asserts that no request fails while the `faulty` instances have `fault`, or after they recover.
 async fn assert_survives(
     caller: impl AsyncFn(&Client) -> Catalog,
     fault: Fault,
@@ -64,7 +63,7 @@ async fn assert_survives(
     }
     traffic.wait_for_progress(500).await;
     let (requests, failures) = traffic.end().await;
-    println!("{fault:?} of {faulty:?}: {requests} calls, the slowest took {slowest:?}");
+    println!("{fault:?} on {faulty:?}: {requests} requests, max latency {slowest:?}");
     assert!(
         failures.is_empty(),
         "{fault:?}: {} of {requests} failed, first {:#?}",
@@ -83,18 +82,18 @@ macro_rules! one_of_five {
 }
 
 one_of_five! {
-    no_call_fails_when_one_of_five_dies: Fault::Dead;
-    no_call_fails_when_one_of_five_freezes: Fault::Frozen;
-    no_call_fails_when_one_of_five_is_stuck: Fault::Stuck;
-    no_call_fails_when_one_of_five_resets_its_connections: Fault::Resets;
-    no_call_fails_when_one_of_five_slows_down: Fault::Slow(500);
-    no_call_fails_when_the_network_to_one_of_five_slows_down: Fault::Latency(200);
-    no_call_fails_when_one_of_five_answers_unavailable: Fault::Error(Code::Unavailable);
-    no_call_fails_when_one_of_five_answers_internal: Fault::Error(Code::Internal);
-    no_call_fails_when_one_of_five_answers_unknown: Fault::Error(Code::Unknown);
+    tolerates_one_dead_instance: Fault::Dead;
+    tolerates_one_frozen_instance: Fault::Frozen;
+    tolerates_one_stuck_instance: Fault::Stuck;
+    tolerates_one_instance_resetting_connections: Fault::Resets;
+    tolerates_one_slow_instance: Fault::Slow(500);
+    tolerates_network_latency_to_one_instance: Fault::Latency(200);
+    tolerates_one_instance_returning_unavailable: Fault::Error(Code::Unavailable);
+    tolerates_one_instance_returning_internal: Fault::Error(Code::Internal);
+    tolerates_one_instance_returning_unknown: Fault::Error(Code::Unknown);
 }
 
-/// The same for callers without time limits.
+/// Like `one_of_five!`, for callers with no timeout.
 macro_rules! without_timeouts {
     ($($name:ident: $fault:expr;)*) => {$(
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -105,11 +104,11 @@ macro_rules! without_timeouts {
 }
 
 without_timeouts! {
-    no_call_without_a_limit_fails_when_one_of_five_dies: Fault::Dead;
-    no_call_without_a_limit_fails_when_one_of_five_freezes: Fault::Frozen;
+    tolerates_one_dead_instance_without_timeouts: Fault::Dead;
+    tolerates_one_frozen_instance_without_timeouts: Fault::Frozen;
 }
 
-/// The same with a fault in three of six instances.
+/// Like `one_of_five!`, with three of six instances faulty.
 macro_rules! half {
     ($($name:ident: $fault:expr;)*) => {$(
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -120,18 +119,17 @@ macro_rules! half {
 }
 
 half! {
-    no_call_fails_when_half_of_six_die: Fault::Dead;
-    no_call_fails_when_half_of_six_freeze: Fault::Frozen;
-    no_call_fails_when_half_of_six_slow_down: Fault::Slow(300);
+    tolerates_half_the_instances_dying: Fault::Dead;
+    tolerates_half_the_instances_freezing: Fault::Frozen;
+    tolerates_half_the_instances_slowing_down: Fault::Slow(300);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_call_fails_when_each_of_five_fails_in_turn() {
+async fn tolerates_rolling_failures() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 5).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
-    // The delay before a hedge. It is short, so that a call to a hung instance succeeds before the
-    // next fault.
+    // Hedge quickly, so that requests to a hung instance succeed before the next fault.
     let attempt = Duration::from_millis(200);
     let service = client.service("catalog").idempotent(true).timeout(TIMEOUT);
     let catalog = CatalogClient::new(service.hedge_after(attempt).connect().await.unwrap());

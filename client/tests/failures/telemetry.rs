@@ -1,4 +1,4 @@
-//! The metrics of the client.
+//! Client metrics.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +16,7 @@ use trimtab_tests::traffic::get;
 
 use crate::instance::{Fault, Instance};
 
-/// A recorder with the values of all metrics, by name and labels.
+/// Records metric values in memory, keyed by name and labels.
 #[derive(Clone, Default)]
 struct TestRecorder(Arc<Mutex<BTreeMap<String, Arc<Number>>>>);
 
@@ -33,7 +33,7 @@ impl TestRecorder {
         Arc::clone(self.0.lock().unwrap().entry(name).or_default())
     }
 
-    /// The sum of all metrics whose name and labels start with `prefix`.
+    /// Sums all series whose `name{labels}` string starts with `prefix`.
     fn sum(&self, prefix: &str) -> f64 {
         let numbers = self.0.lock().unwrap();
         let matching = numbers.iter().filter(|(name, _)| name.starts_with(prefix));
@@ -84,7 +84,7 @@ impl GaugeFn for Number {
     }
 }
 
-/// Counts the recorded values of a histogram.
+/// Histograms only count their samples.
 impl HistogramFn for Number {
     fn record(&self, _: f64) {
         self.update(|number| number + 1.0);
@@ -110,9 +110,9 @@ impl Recorder for TestRecorder {
 }
 
 #[tokio::test]
-async fn calls_repeats_and_ejections_are_counted_by_group() {
+async fn requests_retries_and_ejections_are_counted_by_group() {
     let recorder = TestRecorder::default();
-    // The client runs on this thread, so this recorder gets its metrics.
+    // A thread-local recorder works because the test runtime is single-threaded.
     let _guard = metrics::set_default_local_recorder(&recorder);
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 2).await;
@@ -153,9 +153,9 @@ async fn calls_repeats_and_ejections_are_counted_by_group() {
 }
 
 #[tokio::test]
-async fn calls_are_counted_by_instance_if_enabled() {
+async fn per_instance_metrics_are_opt_in() {
     let recorder = TestRecorder::default();
-    // The client runs on this thread, so this recorder gets its metrics.
+    // A thread-local recorder works because the test runtime is single-threaded.
     let _guard = metrics::set_default_local_recorder(&recorder);
     let cluster = Cluster::start(1).await;
     let _instances = Instance::registered(&cluster, "v1", 2).await;

@@ -1,4 +1,4 @@
-//! When a caller acknowledges a view.
+//! Ack timing and coalescing.
 
 use std::time::Duration;
 
@@ -44,8 +44,8 @@ fn full_view(revision: u64) -> ResponseKind {
     })
 }
 
-/// Processes a response, and uses its view. `None` stands for the next timeout. Returns the
-/// revisions that the caller acknowledges.
+/// Delivers and applies `response`, or fires the timer if it's `None`. Returns the revisions that
+/// the caller acknowledges as a result.
 fn take(caller: &mut Caller, at_ms: u64, response: Option<ResponseKind>) -> Vec<u64> {
     let mut rng = SmallRng::seed_from_u64(1);
     let now = Duration::from_millis(at_ms);
@@ -84,7 +84,7 @@ fn sent_acks(caller: &mut Caller) -> Vec<u64> {
 }
 
 #[test]
-fn ack_waits_as_long_as_the_registry_asks_and_covers_later_deltas() {
+fn acks_are_delayed_and_coalesced_as_the_registry_requests() {
     let mut caller = Caller::new("web-1", "", &[SERVICE], 1).unwrap();
     caller.open(Duration::ZERO);
     take(
@@ -102,7 +102,7 @@ fn ack_waits_as_long_as_the_registry_asks_and_covers_later_deltas() {
 }
 
 #[test]
-fn delayed_ack_of_a_routine_change_does_not_delay_that_of_a_later_update() {
+fn pending_ack_does_not_delay_a_more_urgent_one() {
     let mut caller = Caller::new("web-1", "", &[SERVICE], 1).unwrap();
     caller.open(Duration::ZERO);
     take(
@@ -121,7 +121,7 @@ fn delayed_ack_of_a_routine_change_does_not_delay_that_of_a_later_update() {
 }
 
 #[test]
-fn view_of_an_earlier_cluster_is_not_acknowledged_to_its_successor() {
+fn old_cluster_revision_is_not_acknowledged_after_a_restore() {
     let mut caller = Caller::new("web-1", "", &[SERVICE], 1).unwrap();
     let welcome = |cluster_id, restored_from| {
         ResponseKind::Welcome(Welcome {
@@ -140,14 +140,14 @@ fn view_of_an_earlier_cluster_is_not_acknowledged_to_its_successor() {
     caller.open(Duration::from_secs(1));
     receive(&mut caller, Duration::ZERO, welcome(2, 1));
     receive(&mut caller, Duration::ZERO, full_view(1));
-    // Calls still use revision 5 of the earlier cluster.
+    // The picker is still on the old cluster's revision 5.
     caller.acknowledge(SERVICE, caller.used(SERVICE));
     assert_eq!(sent_acks(&mut caller), [0; 0]);
 }
 
-/// A replica with a stolen key can send any revision.
+/// Callers must be able to recover after a compromised replica sends an inflated revision.
 #[test]
-fn first_view_of_an_up_to_date_replica_replaces_any_known_view() {
+fn first_view_from_an_up_to_date_replica_overrides_a_higher_revision() {
     let mut caller = Caller::new("web-1", "", &[SERVICE], 1).unwrap();
     let open = |caller: &mut Caller, is_current| {
         caller.open(Duration::ZERO);

@@ -1,5 +1,6 @@
-//! Instances that violate HTTP/2 or gRPC, hang, or allow few streams. Calls to them end in time. If
-//! it is safe, another instance gets the call.
+//! Instances that violate HTTP/2 or gRPC, hang, or have a low stream limit.
+//!
+//! Requests to them must finish in bounded time, and be retried elsewhere when that's safe.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,18 +36,18 @@ const GOAWAY: u8 = 7;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-/// An HTTP/2 frame. Stream 0 is the connection itself.
+/// Encodes an HTTP/2 frame. Stream 0 is the connection itself.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
     let stream = stream.to_be_bytes();
     [&length[1..], &[kind, flags], &stream, payload].concat()
 }
 
-/// A HEADERS frame for headers or trailers. Each name and value has at most 126 bytes.
+/// Encodes a HEADERS frame on stream 1. Names and values are limited to 126 bytes.
 fn headers(flags: u8, headers: &[(&str, &str)]) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in headers {
-        // A literal that is not indexed (RFC 7541, 6.2.2).
+        // Literal header field without indexing (RFC 7541, section 6.2.2).
         block.push(0);
         for text in [name, value] {
             block.push(u8::try_from(text.len()).unwrap());
@@ -56,7 +57,7 @@ fn headers(flags: u8, headers: &[(&str, &str)]) -> Vec<u8> {
     frame(HEADERS, flags | END_HEADERS, 1, &block)
 }
 
-/// A GOAWAY frame: the server processes no request after stream `last`.
+/// Encodes a GOAWAY frame saying that streams after `last` won't be processed.
 fn go_away(last: u8) -> Vec<u8> {
     frame(GOAWAY, 0, 0, &[0, 0, 0, last, 0, 0, 0, 0])
 }
@@ -88,7 +89,7 @@ impl BrokenInstance {
         let address = listen(move |_, stream| {
             let (counts, response) = (Arc::clone(&shared), response.clone());
             async move {
-                // This fails when the client closes the connection.
+                // An error just means that the client disconnected.
                 let _closed = respond(stream, &response, &counts).await;
             }
         });
@@ -123,7 +124,7 @@ async fn respond(mut stream: TcpStream, response: &[u8], counts: &Counts) -> std
     }
 }
 
-/// Passes each connection to `serve`, with the number of earlier connections. Returns the address.
+/// Starts a listener that passes each connection and its index to `serve`. Returns the address.
 async fn listen<F>(serve: impl Fn(usize, TcpStream) -> F + Send + 'static) -> String
 where
     F: Future<Output = ()> + Send + 'static,
@@ -139,8 +140,7 @@ where
     address
 }
 
-/// Serves an HTTP/2 connection that allows `streams` concurrent streams. `answer` responds to the
-/// requests.
+/// Serves an HTTP/2 connection with `handler`, allowing up to `streams` concurrent streams.
 async fn serve<F>(
     stream: TcpStream,
     streams: u32,
@@ -156,7 +156,7 @@ async fn serve<F>(
     }
 }
 
-/// Never ends the response to `/stream`. Ends all others at once.
+/// Holds `/stream` responses open until the client resets them, and completes others immediately.
 async fn stream_or_respond(request: Request<RecvStream>, mut response: SendResponse<Bytes>) {
     let is_stream = request.uri().path() == "/stream";
     let _body = response.send_response(Response::new(()), !is_stream);
@@ -180,10 +180,10 @@ async fn client_for(instances: &[&str]) -> (FakeRegistry, Client) {
 async fn post(balancer: &Balancer, path: &str, body: Body) -> Result<Response<Body>, Status> {
     let request = Request::post(path).body(body).unwrap();
     let called = timeout(WAIT_TIMEOUT, balancer.clone().oneshot(request));
-    called.await.expect("the call ends")
+    called.await.expect("no hang")
 }
 
-/// Invalid gRPC responses, each with a description.
+/// Returns invalid gRPC responses, each with a description.
 fn broken_responses() -> Vec<(&'static str, Vec<u8>)> {
     let grpc = [(":status", "200"), ("content-type", "application/grpc")];
     let details = [("grpc-status", "14"), ("grpc-status-details-bin", "!!")];
@@ -225,7 +225,7 @@ fn broken_responses() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 #[tokio::test]
-async fn call_to_instance_that_breaks_the_protocol_ends_with_an_error() {
+async fn protocol_violation_fails_the_request() {
     for (name, response) in broken_responses() {
         let broken = BrokenInstance::start(response).await;
         let (_registry, client) = client_for(&[&broken.address]).await;
@@ -234,16 +234,15 @@ async fn call_to_instance_that_breaks_the_protocol_ends_with_an_error() {
             .timeout(Duration::from_millis(300));
         let catalog = CatalogClient::new(service.connect().await.unwrap());
         let ended = timeout(WAIT_TIMEOUT, get(&catalog, 1)).await;
-        let status = ended.expect("the call ends").expect_err(name);
+        let status = ended.expect("no hang").expect_err(name);
         assert_ne!(status.code(), Code::Ok, "{name}: {status}");
     }
 }
 
 #[tokio::test]
-async fn idempotent_call_to_instance_that_breaks_the_protocol_is_answered_by_another() {
+async fn idempotent_request_is_retried_after_a_protocol_violation() {
     let other = Instance::start("v1", "other");
-    // The first five responses have no valid headers. After the headers of a response, the client
-    // does not retry.
+    // The client never retries after valid response headers, so only the first five cases apply.
     for (name, response) in broken_responses().into_iter().take(5) {
         let broken = BrokenInstance::start(response).await;
         let (_registry, client) = client_for(&[&broken.address, &other.address()]).await;
@@ -252,19 +251,19 @@ async fn idempotent_call_to_instance_that_breaks_the_protocol_is_answered_by_ano
         let catalog = CatalogClient::new(service.connect().await.unwrap());
         while broken.requests() == 0 {
             let result = timeout(WAIT_TIMEOUT, get(&catalog, 1)).await;
-            let result = result.expect("the call ends");
+            let result = result.expect("no hang");
             assert_eq!(result.expect(name).instance_id, "other");
         }
     }
 }
 
 #[tokio::test]
-async fn request_that_the_instance_did_not_process_goes_to_another() {
+async fn unprocessed_request_is_retried_on_another_instance() {
     let leaving = BrokenInstance::start(go_away(0)).await;
     let other = Instance::start("v1", "other");
     let (_registry, client) = client_for(&[&leaving.address, &other.address()]).await;
     let catalog = CatalogClient::new(client.service("catalog").connect().await.unwrap());
-    // These calls are not idempotent.
+    // GOAWAY makes a retry safe even though these requests aren't idempotent.
     while leaving.requests() < 3 {
         assert_eq!(get(&catalog, 1).await.unwrap().instance_id, "other");
     }
@@ -287,7 +286,7 @@ async fn refused_stream_that_cannot_be_resent_counts_against_the_release() {
     reported.await.unwrap();
 }
 
-/// The request body is a stream, so the client has no copy of it for a retry.
+/// A streaming body can't be replayed, so it has to be rerouted before any of it is sent.
 #[tokio::test]
 async fn stream_that_was_not_sent_goes_to_another_instance() {
     // On its first connection, the instance starts a response and sends GOAWAY. It does not respond
@@ -319,7 +318,7 @@ async fn stream_that_was_not_sent_goes_to_another_instance() {
 }
 
 #[tokio::test]
-async fn long_streams_leave_ordinary_calls_free_streams() {
+async fn long_lived_streams_do_not_starve_other_requests() {
     let instance = listen(|_, stream| serve(stream, 10, stream_or_respond)).await;
     let (_registry, client) = client_for(&[&instance]).await;
     let balancer = client.service("catalog").connect().await.unwrap();
@@ -331,7 +330,7 @@ async fn long_streams_leave_ordinary_calls_free_streams() {
 }
 
 #[tokio::test]
-async fn call_without_free_stream_fails_when_none_is_freed_in_time() {
+async fn request_times_out_waiting_for_a_free_stream() {
     let instance = listen(|_, stream| serve(stream, 1, stream_or_respond)).await;
     let (_registry, client) = client_for(&[&instance]).await;
     let balancer = client.service("catalog").connect().await.unwrap();
@@ -346,21 +345,21 @@ async fn call_without_free_stream_fails_when_none_is_freed_in_time() {
     assert_eq!(status.code(), Code::DeadlineExceeded);
     assert!(status.message().contains("free stream"), "{status}");
     let explained = balancer.explain().to_string();
-    assert!(explained.contains("no free stream"), "{explained}");
+    assert!(explained.contains("concurrent request limit reached"), "{explained}");
     streams.pop();
     post(&balancer, "/", Body::empty()).await.unwrap();
 }
 
-/// gRPC servers close a connection on which they receive too many pings.
+/// gRPC servers disconnect clients that send too many pings.
 #[tokio::test]
-async fn quiet_call_sends_no_pings() {
+async fn idle_request_sends_no_pings() {
     let quiet = BrokenInstance::start(vec![]).await;
     let (_registry, client) = client_for(&[&quiet.address]).await;
     let balancer = client.service("catalog").connect().await.unwrap();
     let call = tokio::spawn(async move { post(&balancer, "/", Body::empty()).await });
     let connections = async || quiet.counts.connections.load(Ordering::SeqCst);
     eventually(
-        "a connection that tests the instance",
+        "a probe connection",
         connections,
         |count| *count > 1,
     )
@@ -371,7 +370,7 @@ async fn quiet_call_sends_no_pings() {
 }
 
 #[tokio::test]
-async fn call_to_instance_that_hangs_ends_after_the_instance_was_removed() {
+async fn hang_is_detected_after_the_instance_is_removed() {
     let (requests, mut received) = tokio::sync::mpsc::channel(1);
     let instance = listen(move |number, stream| {
         let requests = requests.clone();
@@ -401,9 +400,9 @@ async fn call_to_instance_that_hangs_ends_after_the_instance_was_removed() {
     assert_eq!(status.code(), Code::Unavailable);
 }
 
-/// A server that shuts down gracefully refuses new connections and finishes its calls.
+/// During graceful shutdown, a server refuses new connections but completes in-flight requests.
 #[tokio::test]
-async fn slow_call_to_server_that_no_longer_listens_is_answered() {
+async fn slow_request_completes_after_the_listener_closes() {
     let listener = TcpListener::bind(unused_address()).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
@@ -423,7 +422,7 @@ async fn slow_call_to_server_that_no_longer_listens_is_answered() {
 
 /// The caller reads more slowly than the instance sends.
 #[tokio::test]
-async fn response_ends_at_the_deadline_though_more_of_it_is_there() {
+async fn deadline_applies_even_when_response_data_is_buffered() {
     let endless = [
         response_headers(),
         frame(DATA, 0, 1, &[7; 1_000]).repeat(1_000),
@@ -447,7 +446,7 @@ async fn response_ends_at_the_deadline_though_more_of_it_is_there() {
 
 /// The last two responses have invalid `grpc-status-details-bin`, on which tonic 0.14 panics.
 #[tokio::test]
-async fn registry_with_unreadable_error_details_is_asked_again() {
+async fn registry_request_is_retried_after_malformed_error_details() {
     for (name, response) in broken_responses().into_iter().rev().take(2) {
         let registry = BrokenInstance::start(response).await;
         let client = Client::new(&registry.address).unwrap();

@@ -1,5 +1,4 @@
-//! Clients that start while the registry is unavailable. They use the views that an earlier client
-//! cached on disk.
+//! Starting from the on-disk view cache while the registry is unavailable.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -32,8 +31,7 @@ fn is_cached(dir: &Path) -> bool {
         .any(|name| name.ends_with(".view"))
 }
 
-/// Starts a registry with cluster id 7, and a client that caches revision 10 of `catalog`. Then
-/// stops both.
+/// Caches revision 10 of `catalog` from cluster 7, and returns the stopped registry.
 async fn populate_cache(dir: &Path, instances: &[Instance]) -> Registry {
     let mut registry = Registry::start();
     registry.state.cluster.store(7, Ordering::SeqCst);
@@ -50,23 +48,24 @@ fn has_view(balancer: &Balancer, revision: u64, source: ViewSource) -> bool {
     balancer.revision() == revision && balancer.source() == Some(source)
 }
 
-/// A pick waits for the first view far longer than the client needs to read its cache.
+/// Asserts that no cached view is used. This isn't racy, because `pick` waits much longer for its
+/// first view than it takes to read the cache.
 async fn assert_has_no_view(client: &Client) {
     let picker = client.service("catalog").connect_picker_lazy().unwrap();
     let error = picker.pick().await.unwrap_err();
     assert!(matches!(error, Error::NoInstance { .. }), "{error}");
     assert!(
-        error.to_string().contains("has not answered yet"),
+        error.to_string().contains("has not responded yet"),
         "{error}"
     );
 }
 
 #[tokio::test]
-async fn calls_succeed_from_the_disk_until_the_registry_is_back() {
+async fn cached_view_is_used_until_the_registry_recovers() {
     let dir = TempDir::new().unwrap();
     let mut v1 = Instance::start_group("v1", 3);
     let mut registry = populate_cache(dir.path(), &v1).await;
-    // An instance of the cached view has ended since.
+    // One instance has died since the view was cached.
     v1[0].kill();
 
     let client = caching_client(dir.path(), &registry);
@@ -84,7 +83,7 @@ async fn calls_succeed_from_the_disk_until_the_registry_is_back() {
         has_view(&balancer, 10, ViewSource::Registry)
     })
     .await;
-    // The client does not send the revision of the cached view.
+    // A cached view's revision is never sent as `known_revision`.
     assert_eq!(registry.state.subscribes()[0].known_revision, 0);
     until("the ack", || registry.state.acks("catalog") == [10]).await;
     registry.state.publish(plain(11, &v1[1..]));
@@ -96,7 +95,7 @@ async fn calls_succeed_from_the_disk_until_the_registry_is_back() {
 }
 
 #[tokio::test]
-async fn first_call_of_a_lazy_balancer_uses_the_cache() {
+async fn lazy_balancer_uses_the_cache_for_its_first_request() {
     let dir = TempDir::new().unwrap();
     let v1 = Instance::start_group("v1", 1);
     let registry = populate_cache(dir.path(), &v1).await;
@@ -107,7 +106,7 @@ async fn first_call_of_a_lazy_balancer_uses_the_cache() {
 }
 
 #[tokio::test]
-async fn view_of_the_registry_replaces_the_cached_one() {
+async fn live_view_replaces_the_cached_one() {
     let dir = TempDir::new().unwrap();
     let v1 = Instance::start_group("v1", 1);
     let mut registry = populate_cache(dir.path(), &v1).await;
@@ -149,8 +148,8 @@ async fn lagging_replica_does_not_replace_a_newer_cached_view() {
     assert!(!registry.state.acks("catalog").contains(&9));
 }
 
-/// The registry lost its data, so its revisions start at 1 again. A client that starts now uses the
-/// new views, as it would without a cache.
+/// Revisions restart at 1 when a registry loses its data. The cache must not stop a newly started
+/// client from accepting them.
 #[tokio::test]
 async fn cached_view_of_another_cluster_is_replaced_by_a_lower_revision() {
     let dir = TempDir::new().unwrap();
@@ -165,7 +164,7 @@ async fn cached_view_of_another_cluster_is_replaced_by_a_lower_revision() {
     registry.state.remove("catalog", 1);
     registry.restart();
     until("a subscription", || !registry.state.subscribes().is_empty()).await;
-    // The new cluster has no instances yet. Calls still use the cached view.
+    // The new cluster has no instances yet, so requests still use the cached view.
     call(&balancer).await;
     registry.state.publish(plain(3, &v1));
     until("the new cluster's view", || {
@@ -175,7 +174,7 @@ async fn cached_view_of_another_cluster_is_replaced_by_a_lower_revision() {
     until("its ack", || registry.state.acks("catalog") == [3]).await;
 }
 
-/// Otherwise a process would start with it after the new cluster has removed the service.
+/// A leftover file could resurrect a service on startup after the new cluster has removed it.
 #[tokio::test]
 async fn cached_view_of_a_replaced_cluster_is_removed() {
     let dir = TempDir::new().unwrap();
@@ -193,7 +192,7 @@ async fn cached_view_of_a_replaced_cluster_is_removed() {
 }
 
 #[tokio::test]
-async fn damaged_cache_file_fails_no_start() {
+async fn corrupt_cache_file_is_ignored_and_replaced() {
     let dir = TempDir::new().unwrap();
     let v1 = Instance::start_group("v1", 1);
     let mut registry = populate_cache(dir.path(), &v1).await;
@@ -207,7 +206,7 @@ async fn damaged_cache_file_fails_no_start() {
         let client = caching_client(dir.path(), &registry);
         assert_has_no_view(&client).await;
     }
-    // The client uses the view of the registry, and replaces the damaged file.
+    // Once the registry is back, its view overwrites the corrupt file.
     registry.restart();
     let client = caching_client(dir.path(), &registry);
     client.service("catalog").connect().await.unwrap();
@@ -236,7 +235,7 @@ async fn cache_of_another_registry_is_neither_used_nor_removed() {
 }
 
 #[tokio::test]
-async fn unwritable_cache_directory_fails_no_call() {
+async fn requests_succeed_with_an_unwritable_cache_directory() {
     let dir = TempDir::new().unwrap();
     fs::write(
         dir.path().join("views"),

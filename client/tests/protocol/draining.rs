@@ -1,4 +1,4 @@
-//! Graceful shutdown of instances: DRAINING, then the acks of all callers, then deregistration.
+//! Graceful shutdown: an instance starts draining, waits for callers' acks and deregisters.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
@@ -14,10 +14,9 @@ use trimtab_tests::instance::{Behavior, Instance};
 
 use crate::watching::call;
 
-/// Many callers make calls that are not idempotent. Meanwhile, instances drain and stop, one after
-/// another.
+/// The requests aren't idempotent, so retries can't hide one that a shutdown interrupts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_call_fails_when_instances_leave_in_order() {
+async fn rolling_shutdown_drops_no_requests() {
     let registry = FakeRegistry::start().await.unwrap();
     let serving = Client::new(&registry.endpoint()).unwrap();
     let mut instances = Vec::new();
@@ -40,7 +39,7 @@ async fn no_call_fails_when_instances_leave_in_order() {
                 let mut requests = 0_u64;
                 while !stop.load(Ordering::SeqCst) {
                     let request = GetItemRequest { item_id: requests };
-                    catalog.get_item(request).await.expect("no call fails");
+                    catalog.get_item(request).await.expect("no request fails");
                     requests += 1;
                 }
                 requests
@@ -62,16 +61,16 @@ async fn no_call_fails_when_instances_leave_in_order() {
     drop(last);
 }
 
-/// A caller hangs. After the timeout, `drain` returns its name, and the instance is deregistered.
+/// The instance must still deregister when a caller never acknowledges the drain.
 #[tokio::test]
-async fn drain_names_a_hanging_caller_and_ends_at_its_timeout() {
+async fn drain_times_out_and_reports_the_hung_caller() {
     let registry = FakeRegistry::start().await.unwrap();
     let instance = Instance::start("v1", "a");
     let client = Client::new(&registry.endpoint()).unwrap();
     let registration = client.register("catalog", "v1", instance.address());
     let registration = registration.start().await.unwrap();
 
-    // A caller that hangs, because its runtime is blocked.
+    // Simulate a hung caller by blocking its runtime.
     let endpoint = registry.endpoint();
     let (resume, waits) = mpsc::channel::<()>();
     let (hanging, hangs) = mpsc::channel::<()>();

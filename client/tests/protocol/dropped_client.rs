@@ -1,4 +1,4 @@
-//! A dropped client leaves no tasks and no connections, and renews no leases.
+//! Dropping a client must stop its tasks, connections and keepalives.
 
 use futures_util::FutureExt;
 use tempfile::TempDir;
@@ -17,8 +17,7 @@ fn tasks() -> usize {
     Handle::current().metrics().num_alive_tasks()
 }
 
-/// Starts a registry in another runtime. So all tasks in the runtime of the test belong to the
-/// client.
+/// Starts a registry on a separate runtime, so that `tasks` only counts the client's tasks.
 async fn registry_on_own_runtime() -> (FakeRegistry, Runtime) {
     let runtime = Runtime::new().unwrap();
     let registry = runtime.spawn(FakeRegistry::start());
@@ -26,7 +25,7 @@ async fn registry_on_own_runtime() -> (FakeRegistry, Runtime) {
 }
 
 #[tokio::test]
-async fn dropped_client_leaves_no_task_and_no_stream() {
+async fn dropped_client_leaks_no_tasks_or_streams() {
     let dir = TempDir::new().unwrap();
     let (registry, runtime) = registry_on_own_runtime().await;
     let mut catalog = FakeService::new("catalog").weight("v1", 10_000);
@@ -56,7 +55,7 @@ async fn dropped_client_leaves_no_task_and_no_stream() {
             drop(picker.pick().await.unwrap());
         }
         assert!(tasks() > 5, "round {round}: {}", tasks());
-        // The client must also leave nothing after a call that was cancelled.
+        // A canceled request must not leak anything either.
         let in_flight = tokio::spawn({
             let balancer = balancer.clone();
             async move { call(&balancer).await }
@@ -64,15 +63,15 @@ async fn dropped_client_leaves_no_task_and_no_stream() {
         in_flight.abort();
         let _ = in_flight.await;
         drop((absent, registration, client, picker, balancer));
-        until("the end of all tasks", || tasks() == 0).await;
+        until("all tasks to exit", || tasks() == 0).await;
     }
-    let gone = registry.until("the end of streams", |reported| reported.callers.is_empty());
+    let gone = registry.until("all streams to close", |reported| reported.callers.is_empty());
     gone.await.unwrap();
     runtime.shutdown_background();
 }
 
 #[tokio::test]
-async fn dropped_client_leaves_no_task_when_the_registry_is_away() {
+async fn dropped_client_leaks_no_tasks_when_the_registry_is_down() {
     let client = Client::new(&unused_address().to_string()).unwrap();
     let balancer = client.service("catalog").connect_lazy().unwrap();
     let registering = client.register("catalog", "v1", "127.0.0.1:1").start();
@@ -81,7 +80,7 @@ async fn dropped_client_leaves_no_task_when_the_registry_is_away() {
     registering.abort();
     let _ = registering.await;
     drop((balancer, client));
-    until("the end of all tasks", || tasks() == 0).await;
+    until("all tasks to exit", || tasks() == 0).await;
 }
 
 /// The connection to an instance closes when the last balancer is dropped.

@@ -1,4 +1,4 @@
-//! Tests of `FakeRegistry`, which users of the client crate need for their own tests.
+//! Tests for `trimtab_testing::FakeRegistry`.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ async fn callers_follow_and_acknowledge_published_views() {
     call(&balancer).await;
     assert_eq!(v2.iter().map(Instance::requests).sum::<u64>(), 1);
 
-    // The old group is STANDBY. It takes the calls when the new group has no instance for them.
+    // v1 is now on standby, so traffic falls back to it when all of v2 is draining.
     registry
         .change("catalog", |service| {
             for instance in &v2 {
@@ -71,7 +71,7 @@ async fn callers_follow_and_acknowledge_published_views() {
 }
 
 #[tokio::test]
-async fn invalid_weights_are_refused() {
+async fn invalid_weights_are_rejected() {
     let registry = FakeRegistry::start().await.unwrap();
     let error = registry
         .publish(catalog(&[("v1", 9_000)], &[]))
@@ -85,7 +85,7 @@ async fn invalid_weights_are_refused() {
 }
 
 #[tokio::test]
-async fn calls_go_on_while_the_fake_registry_is_silent_or_stopped() {
+async fn requests_succeed_while_the_registry_is_unresponsive_or_stopped() {
     let mut registry = FakeRegistry::start().await.unwrap();
     let v1 = Instance::start_group("v1", 2);
     registry
@@ -147,7 +147,7 @@ async fn instances_register_renew_lose_their_lease_and_leave() {
     registry.expire("catalog", "a");
     registry.until("new keepalives", renewed).await.unwrap();
 
-    // A caller watches the service, and confirms the drain.
+    // Connect a caller so that the drain has an ack to wait for.
     let balancer = client.service("catalog").connect().await.unwrap();
     registry
         .until("a caller", |clients| {
@@ -177,7 +177,7 @@ async fn instances_register_renew_lose_their_lease_and_leave() {
 }
 
 #[tokio::test]
-async fn caller_follows_a_fake_registry_that_was_founded_anew() {
+async fn caller_follows_a_recreated_cluster() {
     let dir = tempfile::TempDir::new().unwrap();
     let mut registry = FakeRegistry::start().await.unwrap();
     let v1 = Instance::start_group("v1", 1);

@@ -1,4 +1,4 @@
-//! Instances whose registry loses leases, grants invalid leases, or does not respond.
+//! Registration against a registry that loses leases, grants invalid ones or stops responding.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -20,22 +20,20 @@ use trimtab_tests::server::Server;
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The faults of a fake registry, and the requests that it received.
+/// A registry stub that injects faults and records requests.
 struct FaultyRegistry {
-    /// The number of the next lease.
     next_lease: AtomicU64,
     held: Mutex<BTreeSet<u64>>,
     registered: Mutex<Vec<Instant>>,
     streams: Mutex<Vec<Instant>>,
     renewed: Mutex<Vec<u64>>,
-    /// Whether the response to each keepalive reports the lease as lost.
+    /// Reports every lease as lost in keepalive responses.
     loses_all: AtomicBool,
-    /// Whether the registry ends each keepalive stream after the first response.
+    /// Closes each keepalive stream after one response.
     closes_streams: AtomicBool,
-    /// Each keepalive response asks the instance with this lease to shut down. 0: none.
+    /// The lease to retire in every keepalive response, or 0 for none.
     retires: AtomicU64,
-    /// A response to `Register` or `Deregister` takes a permit. Without a permit, the request
-    /// waits.
+    /// `Register` and `Deregister` each consume a permit, so removing the permits stalls them.
     registers: Semaphore,
     deregisters: Semaphore,
 }
@@ -67,7 +65,7 @@ impl FaultyRegistry {
         self.registered.lock().unwrap().len()
     }
 
-    /// Waits for five more keepalives of a lease.
+    /// Waits for five more keepalives for `lease`.
     async fn renews(&self, lease: u64) {
         self.renewed.lock().unwrap().clear();
         let renewed = || {
@@ -182,7 +180,7 @@ async fn registration_backs_off_when_every_lease_is_lost() {
     until("six registrations", || faulty.registrations() >= 6).await;
     let registered = faulty.registered.lock().unwrap();
     let took = registered[5] - registered[0];
-    // The waits are at least half of 100, 200, 400, 800 and 1,600 ms.
+    // Backoff is 100, 200, 400, 800 and 1,600 ms, and jitter can halve each delay.
     assert!(took >= Duration::from_millis(1_550), "{took:?}");
 }
 
@@ -197,7 +195,7 @@ async fn keepalives_back_off_when_the_registry_ends_every_stream() {
     .await;
     let streams = faulty.streams.lock().unwrap();
     let took = streams[5] - streams[0];
-    // The waits are at least half of 50, 100, 200, 400 and 800 ms.
+    // Backoff is 50, 100, 200, 400 and 800 ms, and jitter can halve each delay.
     assert!(took >= Duration::from_millis(775), "{took:?}");
 }
 
@@ -222,7 +220,7 @@ async fn shutdown_request_for_another_lease_is_ignored() {
 }
 
 #[tokio::test]
-async fn slow_deregistration_does_not_end_the_next_registration() {
+async fn slow_deregistration_does_not_cancel_the_next_registration() {
     let (faulty, server) = FaultyRegistry::start();
     let next = instance(&server);
     let first = next.clone().start().await.unwrap();
@@ -230,8 +228,7 @@ async fn slow_deregistration_does_not_end_the_next_registration() {
     let limit = faulty.deregisters.available_permits();
     faulty.deregisters.forget_permits(limit);
     let leaving = tokio::spawn(first.deregister());
-    // The client accepts the same instance id again before the registry has responded to the
-    // deregistration.
+    // The instance ID becomes reusable while the deregistration is still in flight.
     let second = async {
         loop {
             match next.clone().start().await {
@@ -247,8 +244,7 @@ async fn slow_deregistration_does_not_end_the_next_registration() {
     faulty.renews(2).await;
 }
 
-/// Calls `leave` while the client registers a lost instance again and the registry delays its
-/// response. Then no lease may remain.
+/// Calls `leave` while a re-registration is in flight, and asserts that no lease is leaked.
 async fn assert_leaves_during_registration<F, Fut>(leave: F)
 where
     F: FnOnce(Registered) -> Fut,
@@ -262,7 +258,7 @@ where
     faulty.held.lock().unwrap().clear();
     until("the second registration", || faulty.registrations() == 2).await;
     let leaving = tokio::spawn(leave(registration));
-    // Gives `leave` time to do all that it does without the response.
+    // Let `leave` get as far as it can before the registry responds.
     let soon = tokio::time::sleep(Duration::from_millis(100));
     soon.await;
     faulty.registers.add_permits(10);

@@ -1,4 +1,4 @@
-//! Calls by HTTP, with the client for reqwest and with the tower service.
+//! HTTP requests through the reqwest integration and the tower service.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -33,7 +33,7 @@ use crate::serving::Running;
 
 const URL: &str = "http://catalog.trimtab/";
 
-/// The service `catalog`, whose instances speak only HTTP/1.1.
+/// A `catalog` service whose instances only support HTTP/1.1.
 struct Catalog {
     registry: FakeRegistry,
     client: Client,
@@ -42,7 +42,7 @@ struct Catalog {
 }
 
 impl Catalog {
-    /// Starts an instance for each router, in its group. The groups have equal weights.
+    /// Starts one instance per (group, router) pair, and weights the groups equally.
     async fn start(instances: &[(&str, Router)]) -> Self {
         let mut groups: Vec<&str> = instances.iter().map(|(group, _)| *group).collect();
         groups.dedup();
@@ -70,10 +70,10 @@ impl Catalog {
         }
     }
 
-    /// Calls until an instance gives this answer, and so is connected.
+    /// Sends requests until one returns `expected`, which shows that its instance is connected.
     async fn wait_for_response(&self, expected: &str) {
         eventually(
-            "the answer",
+            "the expected response",
             async || text(self.http.get(URL)).await,
             |text| text == expected,
         )
@@ -96,7 +96,7 @@ fn responds_with(text: &'static str) -> Router {
 }
 
 fn panics() -> Router {
-    // This is a panic without the message on stderr.
+    // `resume_unwind` panics without printing to stderr.
     Router::new().fallback(async || -> StatusCode { std::panic::resume_unwind(Box::new(())) })
 }
 
@@ -134,11 +134,11 @@ async fn requests_follow_the_weights_and_their_sticky_keys() {
 }
 
 #[tokio::test]
-async fn instance_that_panics_in_each_call_is_ejected() {
+async fn panicking_instance_is_ejected() {
     let healthy = ("v1", responds_with("ok"));
     let catalog =
         Catalog::start(&[("v1", panics()), healthy.clone(), healthy.clone(), healthy]).await;
-    // With this policy, only an ejection takes calls from an instance.
+    // With round robin, only ejection can steer traffic away from an instance.
     let mut policy = trimtab_client::policy::Policy::default();
     policy.balancing = trimtab_client::policy::Balancing::RoundRobin;
     catalog
@@ -154,7 +154,7 @@ async fn instance_that_panics_in_each_call_is_ejected() {
 }
 
 #[tokio::test]
-async fn refused_connection_is_tried_elsewhere_also_with_a_streamed_body() {
+async fn refused_connection_is_retried_even_with_a_streaming_body() {
     let closing = Router::new().fallback(([("connection", "close")], "v1"));
     let echo = Router::new().fallback(async |body: String| body);
     let mut catalog = Catalog::start(&[("v1", closing), ("v2", echo)]).await;
@@ -170,7 +170,7 @@ async fn refused_connection_is_tried_elsewhere_also_with_a_streamed_body() {
 }
 
 #[tokio::test]
-async fn request_is_sent_again_only_where_that_is_safe() {
+async fn requests_are_only_retried_when_safe() {
     let unavailable = Router::new().fallback(StatusCode::SERVICE_UNAVAILABLE);
     for (app, method, is_marked, attempts) in [
         (panics(), "POST", false, 1),
@@ -197,7 +197,7 @@ async fn request_is_sent_again_only_where_that_is_safe() {
 }
 
 #[tokio::test]
-async fn settings_of_the_client_and_of_a_request_reach_the_instance() {
+async fn client_and_request_settings_reach_the_instance() {
     let describe = async |headers: HeaderMap, body: String| {
         let hours = Deadline::from_headers(&headers)
             .unwrap()
@@ -254,7 +254,7 @@ async fn settings_of_the_client_and_of_a_request_reach_the_instance() {
 }
 
 #[tokio::test]
-async fn time_limit_covers_the_headers_and_the_body() {
+async fn timeout_covers_headers_and_body() {
     let stalls = async || Body::from_stream(stream::pending::<Result<String, Infallible>>());
     let app = Router::new()
         .route("/body", get(stalls))
@@ -276,7 +276,7 @@ async fn time_limit_covers_the_headers_and_the_body() {
 }
 
 #[tokio::test]
-async fn call_without_time_left_is_not_blamed_on_an_instance() {
+async fn already_expired_deadline_does_not_count_against_an_instance() {
     let catalog =
         Catalog::start(&[("v1", responds_with("ok").route("/hang", get(pending::<()>)))]).await;
     text(catalog.http.get(URL)).await;
@@ -295,14 +295,14 @@ async fn call_without_time_left_is_not_blamed_on_an_instance() {
 }
 
 #[tokio::test]
-async fn what_cannot_take_effect_is_refused() {
+async fn unsupported_urls_and_settings_are_rejected() {
     let Catalog { client, http, .. } = &Catalog::start(&[("v1", responds_with("ok"))]).await;
     for (request, expected) in [
-        (http.get("https://catalog.trimtab/"), "write http://"),
-        (http.get("http://catalog.trimtab:8080/"), "has a port"),
+        (http.get("https://catalog.trimtab/"), "must be http://"),
+        (http.get("http://catalog.trimtab:8080/"), "must not include a port"),
         (
             http.get("http://nothing.trimtab/"),
-            "no service of this name",
+            "the service is not registered",
         ),
         (
             http.get(URL).version(http::Version::HTTP_2),
@@ -324,7 +324,7 @@ async fn what_cannot_take_effect_is_refused() {
     ));
 }
 
-/// A client whose requests wait until an instance has registered.
+/// Returns a client whose requests wait for an instance to become available.
 fn waiting_client(client: &Client) -> ClientWithMiddleware {
     let catalog = client
         .service("catalog")
@@ -392,7 +392,7 @@ async fn axum_and_reqwest_verify_each_others_identity() {
     );
     running.stop().await;
 
-    // Another process listens at the registered address.
+    // An impostor is listening on the registered address.
     let stolen = Running::start(thief.instance("catalog").register(false).tls(true), app).await;
     let registration = catalog
         .register("catalog", "v1", stolen.address.to_string())
@@ -467,7 +467,7 @@ async fn grpc_timeout_header_applies_to_trusted_requests() {
 }
 
 #[test]
-fn requests_fail_clearly_once_the_runtime_of_the_client_is_gone() {
+fn requests_fail_clearly_after_the_client_runtime_shuts_down() {
     let runtime = || tokio::runtime::Runtime::new().unwrap();
     let client = runtime().block_on(async { Client::new(&unused_address().to_string()) });
     let http = client.unwrap().http().build_reqwest().unwrap();

@@ -1,4 +1,4 @@
-//! A call is in flight until its last byte, or until its connection is given back.
+//! A request counts as in flight until its response is fully read or its endpoint is released.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tests::instance::Instance;
 
-/// A registry with one instance of `catalog`. The instance sends response headers at once, and the
-/// body after `finish`.
+/// A registry and one `catalog` instance, which sends response headers immediately but holds the
+/// body until `finish` is notified.
 struct Download {
     cluster: Cluster,
     client: Client,
@@ -73,7 +73,7 @@ pub async fn until_in_flight(cluster: &Cluster, requests: u64) {
         let status = operator.describe("catalog").await.unwrap();
         status.group("v1").unwrap().in_flight
     };
-    eventually("the calls in flight", in_flight, |found| *found == requests).await;
+    eventually("the in-flight count", in_flight, |found| *found == requests).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -86,13 +86,13 @@ async fn http_request_is_in_flight_until_its_last_byte() {
         .build_service()
         .unwrap();
     let request = Request::get("http://catalog.trimtab/").body(Empty::<Bytes>::new());
-    // This drops the client. The response alone must keep the reports running.
+    // `oneshot` drops the service, so the response alone must keep load reporting alive.
     let body = http.oneshot(request.unwrap()).await.unwrap().into_body();
     download.assert_in_flight_until_read(body).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn error_response_of_a_balancer_is_in_flight_until_its_last_byte() {
+async fn error_response_is_in_flight_until_its_last_byte() {
     let download = Download::start(StatusCode::INTERNAL_SERVER_ERROR).await;
     let balancer = download.client.service("catalog").connect().await.unwrap();
     let request = Request::new(tonic::body::Body::empty());
@@ -111,7 +111,7 @@ async fn picked_endpoint_is_in_flight_after_its_picker_was_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pool_learns_that_its_endpoint_is_withdrawn_before_the_change_is_confirmed() {
+async fn endpoint_is_withdrawn_before_the_change_is_acknowledged() {
     let cluster = Cluster::start(1).await;
     let instances = [("v1", "a"), ("v2", "b"), ("v2", "c")];
     let instances = instances.map(|(group, id)| Instance::start(group, id));

@@ -1,4 +1,4 @@
-//! Tests of the client with real instances on loopback. Most use a fake registry.
+//! Client tests against real instances on loopback, mostly with a fake registry.
 
 #![allow(missing_docs, unreachable_pub)]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]

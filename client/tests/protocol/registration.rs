@@ -1,4 +1,4 @@
-//! Registration of instances: settings, keepalives, lost leases and deregistration.
+//! Instance registration: settings, keepalives, lost leases and deregistration.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -32,7 +32,7 @@ async fn is_kept_alive(registry: &FakeRegistry, id: &str) {
 }
 
 #[tokio::test]
-async fn registration_has_the_settings_of_its_builder_and_follows_readiness() {
+async fn registration_applies_builder_settings_and_readiness_changes() {
     let (registry, client) = start().await;
     let starting = instance(&client, "a").zone("z1").capacity(200);
     let starting = starting.metadata("build", "77").starting();
@@ -60,7 +60,7 @@ async fn instance_that_lost_its_lease_registers_again_with_its_last_status() {
 }
 
 #[tokio::test]
-async fn start_waits_for_the_registry_as_long_as_it_may() {
+async fn start_waits_for_the_registry_until_the_startup_timeout() {
     let (mut registry, client) = start().await;
     registry.stop().await;
     let short_timeout = instance(&client, "a").startup_timeout(Duration::from_millis(50));
@@ -75,7 +75,7 @@ async fn start_waits_for_the_registry_as_long_as_it_may() {
 }
 
 #[tokio::test]
-async fn refused_registration_is_not_retried_and_an_id_is_free_after_deregistration() {
+async fn rejected_registration_is_not_retried_and_deregistration_frees_the_id() {
     let (registry, client) = start().await;
     registry.reject_registrations(Some("group v1 is being torn down"));
     let rejected = instance(&client, "a").start().await;
@@ -92,7 +92,7 @@ async fn refused_registration_is_not_retried_and_an_id_is_free_after_deregistrat
 }
 
 #[tokio::test]
-async fn only_the_instance_that_is_to_shut_down_is_asked_to() {
+async fn shutdown_request_only_reaches_the_retired_instance() {
     let (registry, client) = start().await;
     let staying = instance(&client, "a").start().await.unwrap();
     let leaving = instance(&client, "b").start().await.unwrap();
@@ -117,7 +117,7 @@ async fn dropped_registration_sends_no_keepalives_and_keeps_its_lease() {
 }
 
 #[tokio::test]
-async fn registry_that_is_away_is_tried_every_few_seconds_and_told_when_it_is_back() {
+async fn keepalives_back_off_during_an_outage_and_report_recovery() {
     let (mut registry, client) = start().await;
     registry.set_keepalive_interval(Duration::from_secs(5));
     let registration = instance(&client, "a").start().await.unwrap();
@@ -144,8 +144,7 @@ async fn registry_that_is_away_is_tried_every_few_seconds_and_told_when_it_is_ba
     tokio::time::sleep(Duration::from_secs(300)).await;
     tokio::time::resume();
     let tries = tries.load(Ordering::SeqCst);
-    // The longest step of the backoff is a third of the TTL, which is 5 seconds. Each wait is at
-    // least half of a step.
+    // Backoff is capped at a third of the TTL (5 seconds), and jitter can halve each delay.
     assert!((50..=130).contains(&tries), "{tries} in 5 minutes");
 
     counting.abort();

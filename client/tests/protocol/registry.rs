@@ -25,7 +25,7 @@ type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 /// A replica. Several replicas can share a `State`.
 pub struct Registry {
     server: Server,
-    /// Whether this replica has no quorum. Then it marks its responses as possibly stale.
+    /// Simulates quorum loss by marking responses as possibly stale.
     pub partitioned: Arc<AtomicBool>,
     pub state: Arc<State>,
 }
@@ -33,14 +33,14 @@ pub struct Registry {
 #[derive(Default)]
 pub struct State {
     views: Mutex<HashMap<String, wire::View>>,
-    /// The revision in responses about absent services.
+    /// The revision reported in `Absent` responses.
     revision: AtomicU64,
-    /// The cluster id.
+    /// The cluster ID.
     pub cluster: AtomicU64,
     changed: watch::Sender<u64>,
     pub request_log: Mutex<Vec<RequestKind>>,
     pub streams: AtomicU32,
-    /// The number of views to damage, starting with the next one.
+    /// How many upcoming views to corrupt.
     pub corrupt_next: AtomicU32,
 }
 
@@ -165,7 +165,7 @@ impl State {
     }
 }
 
-/// A view of `catalog`. The weights are in basis points.
+/// Builds a view of `catalog`, with weights in basis points.
 pub fn view(
     revision: u64,
     weights: &[(&str, u32)],
@@ -198,7 +198,7 @@ pub fn view(
     }
 }
 
-/// An instance as it appears in views.
+/// Builds the view entry for an instance.
 pub fn wire_instance(instance: &Instance, status: wire::InstanceStatus) -> wire::Instance {
     wire::Instance {
         id: instance.id.clone(),
@@ -210,7 +210,7 @@ pub fn wire_instance(instance: &Instance, status: wire::InstanceStatus) -> wire:
     }
 }
 
-/// These instances as they appear in views, all READY.
+/// Builds view entries that list all of `instances` as ready.
 pub fn ready<'a>(instances: impl IntoIterator<Item = &'a Instance>) -> Vec<wire::Instance> {
     instances
         .into_iter()

@@ -1,4 +1,4 @@
-//! What callers report about releases that fail in different ways, and about healthy ones.
+//! Load reports for healthy releases and for each kind of failure.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use trimtab_tests::traffic::{Catalog, Traffic, get};
 
 use crate::watching::call;
 
-/// One instance of v1 and one of v2, each with half of the calls.
+/// One instance each of v1 and v2, with traffic split evenly.
 struct Releases {
     registry: FakeRegistry,
     client: Client,
@@ -60,7 +60,7 @@ impl Releases {
     }
 }
 
-/// Waits until the reported load of a group satisfies `condition`, and returns it.
+/// Waits until a group's reported load satisfies `condition`, and returns it.
 async fn reported(
     registry: &FakeRegistry,
     group: &str,
@@ -72,8 +72,7 @@ async fn reported(
     clients.await.unwrap().load("catalog", group)
 }
 
-/// Starts a server that answers each request with these bytes and closes the connection. `None`: it
-/// never answers.
+/// Starts a server that writes `response` and disconnects, or hangs if it's `None`.
 async fn raw_server(response: Option<&'static str>) -> String {
     let listener = TcpListener::bind(unused_address()).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -109,7 +108,7 @@ async fn http_client_reports_each_kind_of_response() {
         registry.publish(catalog.instance(instance)).unwrap();
         let client = Client::new(&registry.endpoint()).unwrap();
         let http = client.http().build_service().unwrap();
-        // A GET without a response would be sent again.
+        // Use POST, because a GET that receives no response would be retried.
         let request = Request::post("http://catalog.trimtab/").body(Empty::<Bytes>::new());
         let get = async {
             let body = http.clone().oneshot(request?).await?.into_body();
@@ -126,7 +125,7 @@ async fn http_client_reports_each_kind_of_response() {
 }
 
 #[tokio::test]
-async fn unimplemented_is_a_client_error_and_no_failure() {
+async fn unimplemented_counts_as_a_client_error() {
     let releases = Releases::start().await;
     releases
         .v2
@@ -151,7 +150,7 @@ async fn failed_attempt_counts_and_its_retry_in_another_group_does_not() {
         .connect()
         .await
         .unwrap();
-    // Before that, a retry can go to v2 again.
+    // Until both instances are connected, a retry could land on v2 again.
     eventually(
         "both connections",
         async || balancer.explain(),
@@ -176,7 +175,7 @@ async fn failed_attempt_counts_and_its_retry_in_another_group_does_not() {
 }
 
 #[tokio::test]
-async fn calls_without_a_timeout_fail_while_they_hang() {
+async fn hung_requests_are_reported_as_errors_while_still_in_flight() {
     let releases = Releases::start().await;
     releases.v2.set_behavior(Behavior::Hangs);
     let catalog = releases.catalog(|builder| builder).await;
@@ -203,7 +202,7 @@ async fn hedges_do_not_hide_a_release_that_hangs() {
 }
 
 #[tokio::test]
-async fn share_of_a_group_without_connections_is_unreachable() {
+async fn disconnected_group_is_reported_as_unreachable() {
     let refuses = FakeInstance::new("b", "v2", unused_address().to_string());
     let is_not_ready = refuses.clone().status(InstanceStatus::Starting);
     let run = async |instance| {
@@ -229,7 +228,7 @@ async fn share_of_a_group_without_connections_is_unreachable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn last_calls_are_reported_when_a_balancer_or_its_process_ends() {
+async fn final_report_is_sent_on_balancer_drop_or_runtime_shutdown() {
     let cluster = Cluster::start(1).await;
     let instance = Instance::start("v1", "a");
     let address = instance.address();

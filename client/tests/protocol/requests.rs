@@ -1,4 +1,4 @@
-//! Which instances get calls, and which calls fail or are retried.
+//! Request routing, failures and retries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use wire::InstanceStatus::{Draining, Ready};
 
 use crate::registry::{Registry, ready, view, wire_instance};
 
-/// Makes this many calls, one after another. Returns the number of responses from each group.
+/// Sends requests sequentially and returns the number of responses from each group.
 async fn count(catalog: &Catalog, requests: u64) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     for item_id in 0..requests {
@@ -36,11 +36,11 @@ fn counted<const N: usize>(counts: [(&str, u64); N]) -> BTreeMap<String, u64> {
 }
 
 async fn wait_for_revision(balancer: &Balancer, revision: u64) {
-    until("the use of the view", || balancer.revision() >= revision).await;
+    until("the view to take effect", || balancer.revision() >= revision).await;
 }
 
 #[tokio::test]
-async fn first_calls_wait_for_the_group_with_weight_to_connect() {
+async fn first_requests_wait_for_the_active_group_to_connect() {
     for _ in 0..20 {
         let registry = Registry::start();
         let v1 = Instance::start_group("v1", 1);
@@ -57,7 +57,7 @@ async fn first_calls_wait_for_the_group_with_weight_to_connect() {
 }
 
 #[tokio::test]
-async fn interrupted_call_fails_unless_it_is_idempotent() {
+async fn interrupted_request_fails_unless_it_is_idempotent() {
     let registry = Registry::start();
     let mut v1 = Instance::start_group("v1", 2);
     v1[0].set_behavior(Behavior::Hangs);
@@ -90,7 +90,7 @@ async fn interrupted_call_fails_unless_it_is_idempotent() {
     let status = broken.await.unwrap().unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
     assert!(
-        status.message().contains("broke during the call"),
+        status.message().contains("request to catalog at"),
         "{status}"
     );
     let response = retried.await.unwrap().unwrap().into_inner();
@@ -98,7 +98,7 @@ async fn interrupted_call_fails_unless_it_is_idempotent() {
 }
 
 #[tokio::test]
-async fn only_idempotent_calls_are_retried_after_unavailable() {
+async fn only_idempotent_requests_are_retried_after_unavailable() {
     let registry = Registry::start();
     let v1 = Instance::start_group("v1", 2);
     v1[0].set_behavior(Behavior::Fails(Code::Unavailable));
@@ -121,7 +121,7 @@ async fn only_idempotent_calls_are_retried_after_unavailable() {
     .await;
     let safe = CatalogClient::new(balancer);
     assert_eq!(count(&safe, 50).await, counted([("v1", 50)]));
-    // A new client, because the first one may have ejected the failing instance.
+    // Use a new client, since the first may have ejected the failing instance.
     let client = Client::new(&registry.endpoint()).unwrap();
     let unsafe_requests = CatalogClient::new(client.service("catalog").connect().await.unwrap());
     let mut refused = 0;
@@ -130,12 +130,12 @@ async fn only_idempotent_calls_are_retried_after_unavailable() {
     }
     assert!(
         refused > 0,
-        "calls that are not idempotent get the error of the instance"
+        "non-idempotent requests should return the instance's error"
     );
 }
 
 #[tokio::test]
-async fn share_of_a_dead_group_goes_to_the_others_and_comes_back() {
+async fn traffic_fails_over_from_a_dead_group_until_it_recovers() {
     let registry = Registry::start();
     let v1 = Instance::start_group("v1", 2);
     let mut v2 = Instance::start_group("v2", 1);
@@ -158,7 +158,7 @@ async fn share_of_a_dead_group_goes_to_the_others_and_comes_back() {
 
     let address = v2[0].address();
     v2[0].kill();
-    // The first calls may use the broken connection. They are retried at another instance.
+    // The first few requests may hit the broken connection and be retried elsewhere.
     count(&catalog, 10).await;
     assert_eq!(count(&catalog, 100).await, counted([("v1", 100)]));
 
@@ -175,7 +175,7 @@ async fn share_of_a_dead_group_goes_to_the_others_and_comes_back() {
 }
 
 #[tokio::test]
-async fn draining_instance_gets_no_new_calls_and_finishes_its_own() {
+async fn draining_instance_only_completes_in_flight_requests() {
     let registry = Registry::start();
     let v1 = Instance::start_group("v1", 2);
     registry
@@ -191,7 +191,7 @@ async fn draining_instance_gets_no_new_calls_and_finishes_its_own() {
     }
     let mut slow = Vec::new();
     let busy = |instance: &Instance| instance.in_flight() > 0;
-    // The instance with the lower latency gets more calls.
+    // Balancing favors the faster instance, so keep sending until both are busy.
     while slow.len() < 8 || !v1.iter().all(busy) {
         let catalog = catalog.clone();
         slow.push(tokio::spawn(async move { get(&catalog, 1).await }));
@@ -209,7 +209,7 @@ async fn draining_instance_gets_no_new_calls_and_finishes_its_own() {
     let started = v1[0].requests();
     v1[1].set_behavior(Behavior::Responds);
     count(&catalog, 50).await;
-    // The instance leaves the view while it still has calls in flight.
+    // Remove the instance while it still has in-flight requests.
     let gone = ready(v1.iter().skip(1));
     registry
         .state
@@ -223,7 +223,7 @@ async fn draining_instance_gets_no_new_calls_and_finishes_its_own() {
 }
 
 #[tokio::test]
-async fn call_to_service_without_instances_fails_or_waits_for_ready() {
+async fn request_to_empty_service_fails_unless_wait_for_ready_is_set() {
     let registry = Registry::start();
     registry
         .state
@@ -251,7 +251,7 @@ async fn call_to_service_without_instances_fails_or_waits_for_ready() {
 }
 
 #[tokio::test]
-async fn call_that_waits_for_an_instance_ends_with_its_deadline() {
+async fn wait_for_ready_respects_the_deadline() {
     let registry = Registry::start();
     registry
         .state
@@ -269,7 +269,7 @@ async fn call_that_waits_for_an_instance_ends_with_its_deadline() {
 }
 
 #[tokio::test]
-async fn call_without_routes_fails_after_some_seconds_without_registry() {
+async fn request_fails_if_the_first_view_never_arrives() {
     let mut registry = Registry::start();
     registry.kill();
     let client = Client::new(&registry.endpoint()).unwrap();
@@ -280,7 +280,7 @@ async fn call_without_routes_fails_after_some_seconds_without_registry() {
 }
 
 #[tokio::test]
-async fn call_to_unreachable_instance_fails_with_its_address() {
+async fn unreachable_instance_error_includes_its_address() {
     let registry = Registry::start();
     let mut v1 = Instance::start_group("v1", 1);
     v1[0].kill();
@@ -321,7 +321,7 @@ async fn loads_are_reported_by_group() {
     .await;
 }
 
-/// Picks endpoints until this instance is picked.
+/// Picks repeatedly until the given instance is chosen.
 async fn picked_at(picker: &EndpointPicker, instance_id: &str) -> PickedEndpoint {
     loop {
         let picked = picker.pick().await.unwrap();

@@ -1,4 +1,4 @@
-//! The life of an `Instance`: it serves at once, registers, and stops in bounded time.
+//! The `Instance` lifecycle: serving immediately, registering and shutting down in bounded time.
 
 use std::future::pending;
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use trimtab_tls::Expected;
 use trimtab_tls::connect::handshake;
 
-/// An instance that serves an axum router, as the Rust page shows it.
+/// An instance that serves an axum router, set up as in the Rust getting started guide.
 pub struct Running {
     pub address: SocketAddr,
     pub task: JoinHandle<Result<(), Error>>,
@@ -54,7 +54,7 @@ impl Running {
         ended(self.task).await.unwrap();
     }
 
-    /// Sends a request without the registry. The response follows on the returned connection.
+    /// Sends a request directly to the instance, and returns the stream to read the response from.
     async fn request(&self) -> TcpStream {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
@@ -92,7 +92,7 @@ fn hello() -> Router {
     Router::new().fallback("hello")
 }
 
-/// A handler that meets the test at the barrier when it begins, and again before it ends.
+/// Returns a handler that waits on the barrier twice: on entry and again before responding.
 fn slow_hello() -> (Router, Arc<Barrier>) {
     let barrier = Arc::new(Barrier::new(2));
     let in_handler = Arc::clone(&barrier);
@@ -132,7 +132,7 @@ async fn accepted_socket_has_nagles_algorithm_off() {
     });
 
     let error = served.await.unwrap_err();
-    assert_eq!(error.to_string(), "the instance cannot serve: checked");
+    assert_eq!(error.to_string(), "failed to serve: checked");
 }
 
 #[tokio::test]
@@ -150,7 +150,7 @@ async fn instance_serves_without_the_registry_and_registers_when_it_returns() {
 }
 
 #[tokio::test]
-async fn last_call_ends_before_the_instance_deregisters() {
+async fn in_flight_requests_complete_before_deregistration() {
     let (registry, client) = start().await;
     let (app, barrier) = slow_hello();
     let running = Running::start(prices(&client).grace_period(WAIT_TIMEOUT), app).await;
@@ -170,7 +170,7 @@ async fn last_call_ends_before_the_instance_deregisters() {
 }
 
 #[tokio::test]
-async fn instance_stops_although_the_registry_and_a_call_hang() {
+async fn shutdown_completes_even_if_the_registry_and_a_request_hang() {
     let (registry, client) = start().await;
     let (app, barrier) = slow_hello();
     let short = Duration::from_millis(50);
@@ -189,7 +189,7 @@ async fn instance_stops_although_the_registry_and_a_call_hang() {
 }
 
 #[tokio::test]
-async fn only_the_refusal_of_the_first_registration_stops_the_instance() {
+async fn rejection_is_only_fatal_on_the_first_registration() {
     let (registry, client) = start().await;
     registry.set_keepalive_interval(Duration::from_millis(20));
     let running = Running::start(prices(&client), hello()).await;
@@ -198,7 +198,7 @@ async fn only_the_refusal_of_the_first_registration_stops_the_instance() {
     registry.reject_registrations(Some("not today"));
     registry.expire("prices", "a");
     registry
-        .until("two refusals", |clients| {
+        .until("two rejections", |clients| {
             clients.rejected_registrations >= 2
         })
         .await
@@ -341,7 +341,7 @@ async fn stalled_handshakes_are_evicted_to_make_room() {
 }
 
 #[tokio::test]
-async fn instance_that_another_program_registers_needs_no_group() {
+async fn externally_registered_instance_needs_no_group() {
     let (registry, client) = start().await;
     let mut running = Running::start(client.instance("prices").register(false), hello()).await;
     running.assert_serves().await;
@@ -351,7 +351,7 @@ async fn instance_that_another_program_registers_needs_no_group() {
 }
 
 #[tokio::test]
-async fn client_calls_as_its_instance_while_it_has_only_one_release() {
+async fn caller_release_is_inferred_only_when_unambiguous() {
     let (registry, client) = start().await;
     let calls_as = async |release: &str| {
         let is_named = |clients: &Clients| matches!(&clients.callers[..], [caller] if caller.part_of == release);
@@ -375,7 +375,7 @@ async fn client_calls_as_its_instance_while_it_has_only_one_release() {
 }
 
 #[tokio::test]
-async fn list_of_allowed_callers_is_refused_without_tls() {
+async fn caller_allowlist_requires_tls() {
     let (_registry, client) = start().await;
     let error = prices(&client)
         .allow(|_| false)

@@ -1,4 +1,4 @@
-//! Connections whose handshake is slow.
+//! Connections with slow handshakes.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ fn slow(target: &str, milliseconds: u64) -> Proxy {
 }
 
 #[tokio::test]
-async fn instance_with_a_slow_handshake_gets_calls() {
+async fn instance_with_a_slow_handshake_receives_traffic() {
     let instance = Instance::start("v1", "a");
     let proxy = slow(&instance.address(), 1_500);
     let registry = FakeRegistry::start().await.unwrap();
@@ -38,7 +38,7 @@ async fn instance_with_a_slow_handshake_gets_calls() {
 }
 
 #[tokio::test]
-async fn call_waits_for_the_connection_to_an_instance_that_became_ready() {
+async fn request_waits_for_a_newly_ready_instance_to_connect() {
     let proxy = slow(&unused_address().to_string(), 200);
     let ready = FakeInstance::new("a", "v1", proxy.address());
     let registry = FakeRegistry::start().await.unwrap();
@@ -64,7 +64,7 @@ async fn call_waits_for_the_connection_to_an_instance_that_became_ready() {
 }
 
 #[tokio::test]
-async fn call_waits_for_a_retry_if_the_instance_became_ready_during_the_first_attempt() {
+async fn request_waits_for_a_reconnect_if_the_instance_became_ready_mid_handshake() {
     let silent = TcpListener::bind(unused_address()).await.unwrap();
     let proxy = slow(&silent.local_addr().unwrap().to_string(), 200);
     let ready = FakeInstance::new("a", "v1", proxy.address());

@@ -1,4 +1,4 @@
-//! Sticky calls, and the output of `explain`.
+//! Sticky routing and `explain` output.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,12 +23,12 @@ fn catalog(weights: &[(&str, u32)], instances: &[&Instance]) -> FakeService {
     service
 }
 
-/// The hash bucket in the metadata of the newest call to an instance.
+/// Returns the bucket sent with the instance's most recent request.
 fn request_bucket(instance: &Instance) -> Option<Bucket> {
     Bucket::from_headers(instance.metadata().as_ref())
 }
 
-/// Makes a call with `with` in its extensions. Returns the group that responded.
+/// Sends a request with the given extension, and returns the group that responded.
 async fn send<T: Clone + Send + Sync + 'static>(balancer: &Balancer, with: &T) -> String {
     let mut request = Request::new(GetItemRequest { item_id: 1 });
     request.extensions_mut().insert(with.clone());
@@ -58,7 +58,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
     let both: BTreeSet<&String> = groups.values().collect();
     assert_eq!(both.len(), 2);
 
-    // The called instance can use the received bucket in its own calls.
+    // An instance can propagate the bucket it received to its own outgoing requests.
     send(&balancer, &keys[7]).await;
     let requested = [&v1, &v2]
         .into_iter()
@@ -80,7 +80,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
     assert_eq!(picked.group(), "v2");
     picked.success();
 
-    // A call without a key sends no bucket. Several calls in a row may go to one group.
+    // Requests without a key carry no bucket. It may take several to reach both groups.
     let last_buckets = || [&v1, &v2].map(request_bucket);
     for _ in 0..100 {
         crate::watching::call(&balancer).await;
@@ -90,7 +90,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
     }
     assert_eq!(last_buckets(), [None, None]);
 
-    // The weight of v2 increases. Keys that used v2 stay at v2.
+    // Keys already on v2 must stay there when its weight increases.
     let more = [("v1", 2_000), ("v2", 8_000)];
     let revision = registry
         .change("catalog", |service| service.set_weights(&more))
@@ -102,7 +102,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
 }
 
 #[tokio::test]
-async fn explain_names_why_an_instance_gets_no_calls() {
+async fn explain_shows_why_instances_are_skipped() {
     let (v1, gone) = (Instance::start("v1", "a"), Instance::start("v1", "gone"));
     let (v2, suspect) = (Instance::start("v2", "b"), Instance::start("v1", "s"));
     let registry = FakeRegistry::start().await.unwrap();
@@ -130,7 +130,7 @@ async fn explain_names_why_an_instance_gets_no_calls() {
     assert!(a.latency.is_some() && a.in_flight == 0);
     assert!((explanation.groups[0].share - 100.0).abs() < 1e-9);
     let table = explanation.to_string();
-    assert!(table.contains("no: it is not connected"), "{table}");
+    assert!(table.contains("skipped: not connected"), "{table}");
     let json = serde_json::to_value(&explanation).unwrap();
     assert_eq!(json["groups"][0]["instances"][0]["verdict"], "active");
     assert_eq!(json["level"], "weighted");

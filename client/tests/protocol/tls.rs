@@ -1,4 +1,4 @@
-//! Calls over TLS: the identities of instances and callers, and certificates that change.
+//! TLS between callers and instances: authentication, revocation and certificate rotation.
 
 use std::future::pending;
 use std::io::ErrorKind;
@@ -32,7 +32,7 @@ use wire::GroupState::Active;
 
 use crate::registry::{Registry, ready, view};
 
-/// An instance that serves TLS. The title in its responses is the identity of the caller.
+/// A TLS instance that echoes the caller's identity in the response's `title`.
 struct SecureInstance {
     server: Server,
     requests: Arc<AtomicU64>,
@@ -56,12 +56,12 @@ impl Catalog for Service {
 }
 
 impl SecureInstance {
-    /// Starts an instance with the certificate of `client`.
+    /// Starts an instance that uses `client`'s certificate.
     fn start(client: &Client, address: &str) -> Self {
         Self::start_with(client.instance("catalog"), address)
     }
 
-    /// The instance does not register, so that a test can keep a registration after its end.
+    /// Starts an instance without registering it, so that a test's own registration can outlive it.
     fn start_with(instance: InstanceBuilder, address: &str) -> Self {
         let requests = Arc::new(AtomicU64::new(0));
         let service = CatalogServer::new(Service(Arc::clone(&requests)));
@@ -87,7 +87,7 @@ pub fn client(cluster: &Cluster, role: &str) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_identity_that_registered_gets_calls() {
+async fn only_the_registered_identity_receives_traffic() {
     let cluster = Cluster::start_secure(1).await;
     let [catalog, thief, cart] =
         ["service/catalog", "service/thief", "service/cart"].map(|role| client(&cluster, role));
@@ -167,8 +167,7 @@ async fn unregistered_instance_with_a_certificate_does_not_serve_plaintext_by_de
     assert!(error.to_string().contains("TRIMTAB_SERVES_TLS"), "{error}");
 }
 
-/// Whether the TLS handshake between the instance and a client with the certificate in `directory`
-/// succeeds.
+/// Returns whether a TLS handshake with `instance` succeeds using the certificate in `directory`.
 async fn accepts(instance: &SecureInstance, directory: &Path) -> bool {
     let credentials = Credentials::load(directory, GRACE_MAX).unwrap();
     let stream = TcpStream::connect(instance.server.address()).await.unwrap();
@@ -176,10 +175,10 @@ async fn accepts(instance: &SecureInstance, directory: &Path) -> bool {
     connected.await.is_ok()
 }
 
-/// Replaces the certificates of the registry, an instance and a caller by certificates of another
-/// CA, in three steps. After each step, a new instance gets calls, which needs a new connection.
+/// Rotates the registry, an instance and a caller to a new CA: trust both CAs, reissue the
+/// certificates, then drop the old CA. Adding an instance after each step forces a new handshake.
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_and_their_ca_change_without_a_failed_call() {
+async fn ca_rotation_drops_no_requests() {
     let cluster = Cluster::start_secure(1).await;
     let (before, after) = (cluster.certificates(), Certificates::default());
     let roles = ["replica/1", "service/catalog", "service/cart"];
@@ -197,7 +196,7 @@ async fn certificates_and_their_ca_change_without_a_failed_call() {
 
     let both = [before, &after];
     let day = Duration::from_secs(86_400);
-    // Both clients trust both CAs, so only the instance can refuse a connection.
+    // Both clients trust both CAs, so a failed handshake means that the instance rejected them.
     let (old, new) = (
         before.dir_for("operator/old"),
         after.dir_for("operator/new"),
@@ -237,10 +236,9 @@ async fn certificates_and_their_ca_change_without_a_failed_call() {
     traffic.stop_and_assert_no_failures().await;
 }
 
-/// The certificate of the instance is from a CA of the service. A proxy in front of the instance
-/// terminates TLS.
+/// A proxy in front of the instance terminates TLS with a certificate from the service's own CA.
 #[tokio::test(flavor = "multi_thread")]
-async fn service_with_its_own_ca_proves_its_host_name() {
+async fn service_with_a_custom_ca_is_verified_by_hostname() {
     let registry = Registry::start();
     let instances = Instance::start_group("v1", 1);
     let own = Certificates::default();
@@ -285,7 +283,7 @@ async fn service_with_its_own_ca_proves_its_host_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn instance_without_tls_gets_no_calls_if_it_must_prove_an_identity() {
+async fn plaintext_instance_is_skipped_when_an_identity_is_required() {
     let cluster = Cluster::start_secure(1).await;
     let [operator, cart] = ["operator/ann", "service/cart"].map(|role| client(&cluster, role));
     let instance = Instance::start("v1", "a");
@@ -301,9 +299,9 @@ async fn instance_without_tls_gets_no_calls_if_it_must_prove_an_identity() {
     get(&requests, 1).await.unwrap();
 }
 
-/// The caller connects to the address directly, without the registry.
+/// The caller bypasses the registry, so the instance has to enforce the revocation itself.
 #[tokio::test(flavor = "multi_thread")]
-async fn instance_refuses_a_revoked_caller_and_ends_its_connection() {
+async fn instance_rejects_and_disconnects_a_revoked_caller() {
     let cluster = Cluster::start_secure(1).await;
     let catalog = client(&cluster, "service/catalog");
     let instance = SecureInstance::start(&catalog, &unused_address().to_string());
@@ -329,13 +327,13 @@ async fn instance_refuses_a_revoked_caller_and_ends_its_connection() {
         |is_accepted| !is_accepted,
     )
     .await;
-    // The caller sends nothing.
+    // The existing connection must be closed even though it's idle.
     let ended = timeout(WAIT_TIMEOUT, open.read_to_end(&mut Vec::new())).await;
     assert!(ended.is_ok(), "the connection stays open");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn instance_accepts_only_the_callers_that_it_allows() {
+async fn instance_enforces_its_caller_allowlist() {
     let certificates = Certificates::default();
     let owner = Client::builder().tls_dir(certificates.dir_for("service/catalog"));
     let owner = owner.endpoints("127.0.0.1:1").build().unwrap();
@@ -348,7 +346,7 @@ async fn instance_accepts_only_the_callers_that_it_allows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_connections_end_when_there_are_many() {
+async fn oldest_pending_handshake_is_closed_at_the_limit() {
     let certificates = Certificates::default();
     let owner = Client::builder().tls_dir(certificates.dir_for("service/catalog"));
     let instance = SecureInstance::start(

@@ -1,4 +1,4 @@
-//! A caller that can have no trusted connection to the registry fails with the reason.
+//! Callers that can't authenticate with the registry fail with an actionable error.
 
 use tokio::time::timeout;
 use tower::ServiceExt;

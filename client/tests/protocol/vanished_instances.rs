@@ -1,4 +1,4 @@
-//! Views that drop instances which are still connected and respond.
+//! Instances that disappear from the view while still connected and healthy.
 
 use std::time::{Duration, Instant as Time};
 
@@ -15,7 +15,7 @@ use crate::registry::{Registry, ready, view, wire_instance};
 use crate::watching::{call, plain};
 
 #[tokio::test]
-async fn vanished_instances_get_calls_until_enough_others_are_connected() {
+async fn vanished_instances_receive_traffic_until_enough_others_are_connected() {
     let registry = Registry::start();
     let mut v1 = Instance::start_group("v1", 5);
     registry.state.publish(plain(10, &v1));
@@ -28,8 +28,7 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
         .unwrap();
     all_called(&balancer, &v1).await;
 
-    // The view lists one of five connected instances. That is less than half, so all five still
-    // take calls.
+    // The view lists fewer than half of the connected instances, so all five keep getting traffic.
     registry.state.publish(plain(11, &v1[..1]));
     until("revision 11", || balancer.revision() == 11).await;
     let before = requests(&v1[1..]);
@@ -38,7 +37,7 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
     }
     assert!(requests(&v1[1..]) >= before + 25);
 
-    // The view lists four instances. Eight are connected, so the four are enough.
+    // Listing four of the eight connected instances is enough to stop using the unlisted ones.
     let mut enough = Vec::new();
     for number in 5..8 {
         enough.push(Instance::start("v1", &format!("v1-{number}")));
@@ -50,9 +49,9 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
     for _ in 0..50 {
         call(&balancer).await;
     }
-    assert_eq!(requests(&v1), before, "the dropped instances get no calls");
+    assert_eq!(requests(&v1), before, "unlisted instances received traffic");
 
-    // The listed instances end. The dropped instances take the calls again.
+    // When the listed instances die, traffic falls back to the unlisted ones.
     for instance in &mut enough {
         instance.kill();
     }
@@ -60,7 +59,7 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
         call(&balancer).await;
     }
     assert!(requests(&v1) >= before + 50);
-    // When the connection of a dropped instance breaks, it takes no more calls.
+    // An unlisted instance is abandoned once its connection breaks.
     for instance in &mut v1 {
         instance.kill();
     }
@@ -69,7 +68,7 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
     eventually_none(&strict).await;
 }
 
-/// Makes calls until every instance has received one. Then all are connected.
+/// Sends requests until every instance has received one, and is therefore connected.
 async fn all_called(balancer: &Balancer, instances: &[Instance]) {
     let started = Time::now();
     while !instances.iter().all(|instance| instance.requests() > 0) {
@@ -78,7 +77,7 @@ async fn all_called(balancer: &Balancer, instances: &[Instance]) {
     }
 }
 
-/// Makes calls until one fails because there is no instance.
+/// Sends requests until one fails because no instance is available.
 async fn eventually_none(balancer: &Balancer) {
     let started = Time::now();
     loop {
@@ -111,7 +110,7 @@ async fn vanished_service_is_called_while_its_instances_respond() {
 }
 
 #[tokio::test]
-async fn drained_and_torn_down_instances_get_no_calls() {
+async fn drained_and_torn_down_instances_receive_no_traffic() {
     let registry = Registry::start();
     let v1 = Instance::start_group("v1", 4);
     let v2 = Instance::start_group("v2", 4);
@@ -119,7 +118,7 @@ async fn drained_and_torn_down_instances_get_no_calls() {
     let client = Client::new(&registry.endpoint()).unwrap();
     let balancer = client.service("catalog").connect().await.unwrap();
     all_called(&balancer, &v1).await;
-    // One view moves all calls to v2 and drops all instances of v1.
+    // Switch to v2 and remove all of v1's instances in a single view.
     let groups = [("v1", Standby), ("v2", Active)];
     let switched = view(11, &[("v2", 10_000)], &groups, ready(&v2));
     registry.state.publish(switched);
@@ -130,7 +129,7 @@ async fn drained_and_torn_down_instances_get_no_calls() {
     }
     assert_eq!(requests(&v1), before);
 
-    // All instances of v2 drain. Then a view drops them.
+    // Drain all of v2's instances before removing them.
     let draining = v2
         .iter()
         .map(|instance| wire_instance(instance, Draining))

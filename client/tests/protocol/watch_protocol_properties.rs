@@ -1,5 +1,6 @@
-//! Random and invalid responses of a registry. A caller must not panic, its queue must stay short,
-//! and its revision must not decrease.
+//! Fuzzes the watch protocol with random and invalid registry responses.
+//!
+//! The caller must never panic, queue messages without bound or move to an older revision.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use wire::watch_response::Kind;
 
 const SERVICE: &str = "catalog";
 
-/// The maximum number of unsent requests: four for each of 1,024 services, plus a margin.
+/// Upper bound on queued messages: four for each of 1,024 services, plus a margin.
 const WAITING_MAX: usize = 4_200;
 
 fn number() -> impl Strategy<Value = u32> {
@@ -182,8 +183,8 @@ fn response() -> impl Strategy<Value = wire::WatchResponse> {
     prop_oneof![20 => message, 1 => garbled]
 }
 
-/// A simulated caller. It processes each response as the client does: it connects, makes calls and
-/// reports its load.
+/// Drives a simulated caller as the real client would, connecting, sending requests and reporting
+/// load after each response.
 struct Harness {
     caller: Caller,
     rng: SmallRng,
@@ -213,8 +214,7 @@ impl Harness {
         self.now += step;
         self.open_for += step;
         if matches!(response.kind, Some(Kind::Welcome(_))) {
-            // After a welcome, the caller may switch to another registry. The revisions of that
-            // registry may be lower.
+            // A `Welcome` may switch the caller to another cluster, with lower revisions.
             self.may_move = true;
         }
         let received = self
@@ -302,9 +302,9 @@ proptest! {
     }
 }
 
-/// The replica causes requests, but does not read them.
+/// The replica keeps provoking replies from the caller without ever reading them.
 #[test]
-fn replica_that_reads_nothing_lets_no_queue_grow() {
+fn send_queue_stays_bounded_when_the_replica_stops_reading() {
     let unchanged = Kind::Unchanged(wire::Unchanged {
         service: SERVICE.to_owned(),
         revision: 1,
@@ -327,9 +327,8 @@ fn replica_that_reads_nothing_lets_no_queue_grow() {
     }
 }
 
-/// A view with the known revision and another checksum replaces the known view, each time.
 #[test]
-fn a_view_that_differs_from_the_one_held_replaces_it() {
+fn same_revision_with_a_different_checksum_replaces_the_view() {
     let mut harness = Harness::new(1);
     for address in 1..5 {
         let view = wire::View {

@@ -1,4 +1,4 @@
-//! Watch streams: views, acks, reconnects, and replicas that are behind.
+//! Watch streams: views, acks, reconnects and lagging replicas.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -93,7 +93,7 @@ async fn watch_resumes_at_another_replica_with_its_revision() {
 }
 
 #[tokio::test]
-async fn damaged_view_is_requested_again_on_a_new_stream() {
+async fn corrupt_view_is_refetched_on_a_new_stream() {
     let registry = Registry::start();
     let v1 = Instance::start_group("v1", 1);
     registry.state.publish(plain(10, &v1));
@@ -102,7 +102,7 @@ async fn damaged_view_is_requested_again_on_a_new_stream() {
     let balancer = client.service("catalog").connect().await.unwrap();
     assert_eq!(balancer.revision(), 10);
     assert_eq!(registry.state.subscribes().len(), 2);
-    // The client does not unsubscribe first. Otherwise the registry would not wait for this caller.
+    // The client must not unsubscribe, or the registry would stop waiting for its acks.
     let request_log = registry.state.request_log.lock().unwrap().clone();
     let dropped = |send: &RequestKind| matches!(send, RequestKind::Unsubscribe(_));
     assert!(!request_log.iter().any(dropped), "{request_log:?}");
@@ -141,7 +141,7 @@ async fn watch_leaves_a_replica_without_quorum() {
 }
 
 #[tokio::test]
-async fn a_revision_never_goes_back() {
+async fn revision_never_decreases() {
     let registry = Registry::start();
     let v1 = Instance::start_group("v1", 2);
     registry.state.publish(plain(10, &v1));
@@ -188,7 +188,7 @@ async fn removed_service_has_no_instances() {
     registry.restart();
     registry.state.remove("catalog", 20);
     until("the removal of the service", || balancer.revision() >= 20).await;
-    // The client used the instance while it was connected.
+    // Kill the instance too, since the client keeps using it for as long as it's connected.
     v1[0].kill();
     until("no groups", || balancer.explain().groups.is_empty()).await;
     let mut catalog = CatalogClient::new(balancer);
@@ -198,7 +198,7 @@ async fn removed_service_has_no_instances() {
 }
 
 #[tokio::test]
-async fn an_unknown_service_is_not_found_unless_that_is_expected() {
+async fn unknown_service_fails_connect_but_not_connect_lazy() {
     let registry = Registry::start();
     registry.state.remove("catalog", 7);
     let client = Client::new(&registry.endpoint()).unwrap();
@@ -215,7 +215,7 @@ async fn an_unknown_service_is_not_found_unless_that_is_expected() {
 }
 
 #[tokio::test]
-async fn invalid_service_name_is_refused_before_it_is_sent() {
+async fn invalid_service_name_is_rejected_locally() {
     let registry = Registry::start();
     let client = Client::new(&registry.endpoint()).unwrap();
     for name in ["shop catalog", "", "-a", &"a".repeat(64)] {
@@ -226,7 +226,7 @@ async fn invalid_service_name_is_refused_before_it_is_sent() {
 }
 
 #[tokio::test]
-async fn unreachable_registry_is_named_when_the_start_times_out() {
+async fn connect_timeout_error_includes_the_registry_address() {
     let mut registry = Registry::start();
     registry.kill();
     let client = Client::new(&registry.endpoint()).unwrap();

@@ -64,15 +64,18 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
             ),
         ),
         RolloutState::Completed if service.completed().is_none() => return None,
-        RolloutState::Completed if rollout.cause() == RolloutCause::Operator => {
-            Event::warning("NotAnalyzed", format!("Not analyzed: {canary} was {reason}"))
-        }
-        RolloutState::Completed => {
-            Event::normal("Completed", format!("{canary} now receives 100% of traffic: {reason}"))
-        }
-        RolloutState::RolledBack => {
-            Event::warning("RolledBack", format!("{canary} no longer receives traffic: {reason}"))
-        }
+        RolloutState::Completed if rollout.cause() == RolloutCause::Operator => Event::warning(
+            "NotAnalyzed",
+            format!("Not analyzed: {canary} was {reason}"),
+        ),
+        RolloutState::Completed => Event::normal(
+            "Completed",
+            format!("{canary} now receives 100% of traffic: {reason}"),
+        ),
+        RolloutState::RolledBack => Event::warning(
+            "RolledBack",
+            format!("{canary} no longer receives traffic: {reason}"),
+        ),
         RolloutState::TakenOver => Event::warning(
             "TakenOver",
             format!("Canary analysis of {canary} stopped: {reason}"),
@@ -180,9 +183,10 @@ pub(super) fn action_required(argo: &Releases, reason: &str) -> Event {
 pub(super) fn switched_manually(argo: &Releases, service: &ServiceState, delay: Duration) -> Event {
     let new = &argo.new.group;
     let seconds = delay.as_secs();
-    let message =
-        format!("{new} now receives 100% of traffic. The old release will be torn down {seconds}s \
-             after the switch");
+    let message = format!(
+        "{new} now receives 100% of traffic. The old release will be torn down {seconds}s \
+             after the switch"
+    );
     match service.completed() {
         Some(_) => Event::normal("TeardownScheduled", message),
         None => Event::warning("NotAnalyzed", format!("Not analyzed: {message}")),

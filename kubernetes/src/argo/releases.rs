@@ -95,7 +95,10 @@ impl Releases {
             }
             [only] => (*only).to_owned(),
             several => {
-                let problem = format!("its Pods belong to multiple services ({})", several.join(" and "));
+                let problem = format!(
+                    "its Pods belong to multiple services ({})",
+                    several.join(" and ")
+                );
                 return Err(Some(not_managed(&problem)));
             }
         };

@@ -40,10 +40,18 @@ pub(super) fn bypasses<'a>(
 
 pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a PodRef, Warning)> {
     let bypassed = bypasses(pods, services).into_iter().map(|(pod, service)| {
-        let message = format!("Service {service} selects Pods from multiple groups, so its traffic bypasses the \
+        let message = format!(
+            "Service {service} selects Pods from multiple groups, so its traffic bypasses the \
              weights and can reach dark or rolled-back releases. Point it at the gateway or \
-             select a single group");
-        (pod, Warning { reason: "WeightsBypassed", message })
+             select a single group"
+        );
+        (
+            pod,
+            Warning {
+                reason: "WeightsBypassed",
+                message,
+            },
+        )
     });
 
     let replacing = replacements(pods).map(|pod| {

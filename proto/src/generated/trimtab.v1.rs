@@ -571,7 +571,10 @@ pub struct GroupLoad {
     #[serde(rename = "latency_total_ms", serialize_with = "crate::json::milliseconds")]
     pub latency_total: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "6")]
-    #[serde(rename = "last_request_age_ms", serialize_with = "crate::json::milliseconds")]
+    #[serde(
+        rename = "last_request_age_ms",
+        serialize_with = "crate::json::milliseconds"
+    )]
     pub last_request_age: ::core::option::Option<::prost_types::Duration>,
     #[prost(uint32, repeated, tag = "7")]
     pub latency_buckets: ::prost::alloc::vec::Vec<u32>,
@@ -680,7 +683,10 @@ pub struct Welcome {
     #[serde(serialize_with = "crate::json::hexadecimal")]
     pub cluster_id: u64,
     #[prost(message, optional, tag = "4")]
-    #[serde(rename = "warmup_remaining_ms", serialize_with = "crate::json::milliseconds")]
+    #[serde(
+        rename = "warmup_remaining_ms",
+        serialize_with = "crate::json::milliseconds"
+    )]
     pub warmup_remaining: ::core::option::Option<::prost_types::Duration>,
     #[prost(fixed64, tag = "5")]
     #[serde(serialize_with = "crate::json::hexadecimal")]
@@ -3440,7 +3446,10 @@ pub struct GroupStatus {
     #[serde(rename = "latency_mean_ms", serialize_with = "crate::json::milliseconds")]
     pub latency_mean: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "14")]
-    #[serde(rename = "last_request_age_ms", serialize_with = "crate::json::milliseconds")]
+    #[serde(
+        rename = "last_request_age_ms",
+        serialize_with = "crate::json::milliseconds"
+    )]
     pub last_request_age: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "15")]
     #[serde(rename = "latency_p50_ms", serialize_with = "crate::json::milliseconds")]

@@ -1,6 +1,9 @@
 //! Structured findings produced by signals. The `messages` module renders them as text.
 
-#![allow(missing_docs, reason = "each variant is described by its text in `messages`")]
+#![allow(
+    missing_docs,
+    reason = "each variant is described by its text in `messages`"
+)]
 
 use trimtab_load::rate::Fault;
 use trimtab_proto::requests::Status;

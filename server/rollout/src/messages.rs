@@ -186,7 +186,9 @@ impl<'a> MessageFormatter<'a> {
 
     fn drain(&self, instance: &InstanceId) -> String {
         let service = self.service;
-        format!("to continue without this instance, run: trimtab instance drain {service} {instance}")
+        format!(
+            "to continue without this instance, run: trimtab instance drain {service} {instance}"
+        )
     }
 }
 

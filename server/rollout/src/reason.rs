@@ -17,7 +17,10 @@ pub struct Reason {
 
 /// One sentence of a [`Reason`]. Shares are in basis points.
 #[derive(Clone, Debug, PartialEq)]
-#[allow(missing_docs, reason = "each variant is described by its text in `messages`")]
+#[allow(
+    missing_docs,
+    reason = "each variant is described by its text in `messages`"
+)]
 pub enum Clause {
     Found(ServiceName, Vec<Finding>),
     /// Findings that are probably a symptom of the preceding ones.

@@ -358,7 +358,11 @@ impl ClientConnection {
         }
 
         let reason = self.denial_reason(access, is_expired, is_granted);
-        Err(self.deny(request, None, format!("permission denied for {request} ({action}): {reason}")))
+        Err(self.deny(
+            request,
+            None,
+            format!("permission denied for {request} ({action}): {reason}"),
+        ))
     }
 
     /// Explains why [`Self::require`] denied a request. `is_granted` is true if
@@ -389,9 +393,9 @@ impl ClientConnection {
                 "{name} has the role {role}, but {needed} is required. {}",
                 self.denial_hint()
             ),
-            Subject::Unmapped => format!(
-                "{name} has no role. To assign one, start the replicas with --role-mapping"
-            ),
+            Subject::Unmapped => {
+                format!("{name} has no role. To assign one, start the replicas with --role-mapping")
+            }
             _ => "a client certificate is required. For browser access, run `trimtab console`"
                 .to_owned(),
         }
@@ -509,7 +513,10 @@ impl ClientConnection {
             Subject::Role(Role::Replica(Some(certified))) if certified != id.0 => {
                 // Force a reconnect in case the client has since been given the right certificate.
                 self.schedule_disconnect();
-                let message = format!("{} is not allowed to send messages as replica {id}", self.name());
+                let message = format!(
+                    "{} is not allowed to send messages as replica {id}",
+                    self.name()
+                );
                 Err(self.deny("Peer", None, message))
             }
             _ => Ok(()),

@@ -101,7 +101,10 @@ impl OpenConnections {
 
         let now = credentials::now();
         let mut past = self.past();
-        past.insert((client.address.ip(), uses, client.user_agent().to_owned()), now);
+        past.insert(
+            (client.address.ip(), uses, client.user_agent().to_owned()),
+            now,
+        );
         if past.len() > PAST_CLIENTS_MAX {
             let oldest = past.iter().min_by_key(|(_, at)| **at);
             if let Some(oldest) = oldest.map(|(client, _)| client.clone()) {

@@ -209,7 +209,7 @@ async fn change(
         reason: Reason::parse(reason).map_err(from_invalid)?.to_string(),
         at_ms: wall_clock::now().as_millis(),
         identity: identity.to_string(),
- removed_replica: change.removed_replica().map(u64::from),
+        removed_replica: change.removed_replica().map(u64::from),
     };
 
     let started = Instant::now();
@@ -455,9 +455,9 @@ async fn check_not_removed_since(
 /// Transfers leadership and returns a status that triggers a retry on the new leader.
 async fn step_down(cluster: &Cluster) -> Status {
     match cluster.raft.transfer_leadership(None).await {
-        Ok(leader) => {
-            Status::unavailable(format!("replica {leader} is now the leader; retry the command"))
-        }
+        Ok(leader) => Status::unavailable(format!(
+            "replica {leader} is now the leader; retry the command"
+        )),
         Err(error) => error.into(),
     }
 }

@@ -52,7 +52,8 @@ fn insert_peer(
 pub fn check_address(setting: &'static str, address: &str) -> Result<(), ConfigError> {
     let numeric = address.parse::<SocketAddr>();
     if numeric.is_ok_and(|numeric| numeric.ip().to_canonical().is_unspecified()) {
-        let rule = "clients cannot connect to a wildcard address; use a specific IP address or hostname";
+        let rule =
+            "clients cannot connect to a wildcard address; use a specific IP address or hostname";
         return Err(invalid(setting, address, rule));
     }
 

@@ -137,9 +137,7 @@ pub(crate) fn new_service(name: &str) -> Result<ServiceName, Invalid> {
     let service = ServiceName::parse(name)?;
     let rule = match service.as_str() {
         "trimtab" => "must not be trimtab (reserved for the DNS zone)",
-        name if name.contains('.') => {
-            "must not contain a dot (reserved for GROUP.SERVICE)"
-        }
+        name if name.contains('.') => "must not contain a dot (reserved for GROUP.SERVICE)",
         _ => return Ok(service),
     };
     Err(Invalid::new("service", service, rule))

@@ -171,7 +171,11 @@ fn check_bake(wire: &v1::RolloutPlan) -> Result<(), Invalid> {
         ("teardown_after", wire.teardown_after.is_some()),
     ];
     match options.into_iter().find(|(_, is_set)| *is_set) {
-        Some((field, _)) => Err(Invalid::new(field, "set", "must be unset when is_bake is true")),
+        Some((field, _)) => Err(Invalid::new(
+            field,
+            "set",
+            "must be unset when is_bake is true",
+        )),
         None => Ok(()),
     }
 }

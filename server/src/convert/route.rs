@@ -363,11 +363,7 @@ pub(crate) fn adjust(
             Adjustment::Capacity(Some(Capacity::new(capacity)?))
         }
         None => {
-            return Err(Invalid::new(
-                "adjustment",
-                "",
-                "must be drain or capacity",
-            ));
+            return Err(Invalid::new("adjustment", "", "must be drain or capacity"));
         }
     };
 

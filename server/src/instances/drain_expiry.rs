@@ -57,7 +57,9 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
             let proposed = cluster.raft.propose(Command::AdjustInstance(undrain));
             match proposed.await {
                 Ok(_) => info!(%service, %instance, "drain expired"),
-                Err(error) => debug!(%service, %instance, %error, "failed to expire drain; retrying"),
+                Err(error) => {
+                    debug!(%service, %instance, %error, "failed to expire drain; retrying")
+                }
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Lists the clients of all replicas.
 
-use std::collections::btree_map::Entry;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use futures_util::future::join_all;
 use trimtab_proto::internal::v1::{ListOwnClientsRequest, ListOwnClientsResponse};

@@ -13,7 +13,10 @@ use crate::raft::request::Priority;
 
 impl Monitor {
     /// Returns a revision that includes every acknowledged write.
-    pub(crate) async fn get_revision(&self, priority: Priority) -> Result<GetRevisionResponse, Status> {
+    pub(crate) async fn get_revision(
+        &self,
+        priority: Priority,
+    ) -> Result<GetRevisionResponse, Status> {
         let revision = self.cluster.raft.revision(priority).await?;
         Ok(GetRevisionResponse { revision })
     }

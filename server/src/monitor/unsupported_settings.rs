@@ -126,9 +126,7 @@ impl Setting {
                     && profile.ejected_percent_max < policy.outliers.max_ejected_percent.get();
                 is_limited.then_some("it caps ejections at a lower percentage")
             }
-            _ if profile.follows_only_weights => {
-                Some("it only supports weights and fallback")
-            }
+            _ if profile.follows_only_weights => Some("it only supports weights and fallback"),
             // Acks that omit the caller ID also omit the zone, so an empty zone proves nothing for
             // them.
             Setting::PreferZone => (caller.zone.is_empty() && !caller.caller_id.is_empty())

@@ -218,7 +218,10 @@ mod tests {
         let started = Instant::now();
         client.write_all(sent).await.expect("sent");
         let ended = server.read_to_end(&mut Vec::new()).await;
-        assert_eq!(ended.expect_err("read should time out").kind(), io::ErrorKind::TimedOut);
+        assert_eq!(
+            ended.expect_err("read should time out").kind(),
+            io::ErrorKind::TimedOut
+        );
         started.elapsed()
     }
 
@@ -247,7 +250,10 @@ mod tests {
         let write = tokio::spawn(async move { server.write_all(&[0; 256]).await });
         sleep(UNRESPONSIVE_TIMEOUT / 2).await;
         client.read_exact(&mut [0; 32]).await.expect("read");
-        let ended = write.await.expect("no panic").expect_err("write should time out");
+        let ended = write
+            .await
+            .expect("no panic")
+            .expect_err("write should time out");
         assert_eq!(ended.kind(), io::ErrorKind::TimedOut);
         let expected = UNRESPONSIVE_TIMEOUT * 3 / 2;
         let over = started.elapsed() - expected;

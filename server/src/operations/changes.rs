@@ -461,7 +461,8 @@ impl Operations {
             .map_err(|in_use| match in_use {
                 InUse::Transient(reason) if view.route.rules.targets(&teardown.group) => {
                     let list = format!("trimtab rules {}", teardown.service);
-                    let message = format!("{reason}. Rules still route traffic to this group; see `{list}`");
+                    let message =
+                        format!("{reason}. Rules still route traffic to this group; see `{list}`");
                     forceable_rejection(Reason::NotReady, message)
                 }
                 InUse::Transient(reason) => forceable_rejection(Reason::NotReady, reason),

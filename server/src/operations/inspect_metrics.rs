@@ -95,7 +95,11 @@ fn request_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
             return vec![served, row("latency", "latency", None, advice)];
         }
     };
-    served.advice = format!("from {}; busiest routes: {}", series.count, probes::busiest(requests));
+    served.advice = format!(
+        "from {}; busiest routes: {}",
+        series.count,
+        probes::busiest(requests)
+    );
 
     let routes = requests
         .methods()
@@ -135,7 +139,10 @@ fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> 
     };
     let known = |metric: Metric, signal| {
         let series: Vec<_> = metric.series().collect();
-        let advice = format!("enable {} if your exporter supports it", series.join(" or "));
+        let advice = format!(
+            "enable {} if your exporter supports it",
+            series.join(" or ")
+        );
         row(metric.noun(), signal, value(metric), &advice)
     };
 

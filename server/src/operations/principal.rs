@@ -74,8 +74,9 @@ impl Operations {
             // Authorization reads local state. Without a barrier, a follower could miss a rollout
             // that just started and fail to check its other services.
             self.cluster.raft.operator_read_barrier().await?;
-            authorize(deployer, &self.cluster.raft.registry(), &mut command)
-                .inspect_err(|status| debug!(reason = status.message(), "deployer permission denied"))?;
+            authorize(deployer, &self.cluster.raft.registry(), &mut command).inspect_err(
+                |status| debug!(reason = status.message(), "deployer permission denied"),
+            )?;
         }
         self.execute(command, dry_run).await
     }

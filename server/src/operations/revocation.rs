@@ -197,16 +197,19 @@ fn ensure_not_member(operations: &Operations, identity: &Identity) -> Result<(),
     let own_role = tls.roles.role(tls.credentials.current().identity());
 
     let reason = match tls.roles.role(&identity.as_str().into()) {
-            Some(Role::Replica(Some(id))) if members.get(ReplicaId(id)).is_some() => format!(
-                "{identity} belongs to replica {id}, which is still a member. Remove it first: \
+        Some(Role::Replica(Some(id))) if members.get(ReplicaId(id)).is_some() => format!(
+            "{identity} belongs to replica {id}, which is still a member. Remove it first: \
                  trimtab cluster remove {id}"
-            ),
-            Some(Role::Replica(_)) if own_role == Some(Role::Replica(None)) => {
-                "cannot revoke an identity that all replicas share. Rotate the CA instead: see \
-                 docs/guides/certificates.md".to_owned()
-            }
-            _ if is_own => format!("cannot revoke {identity} because this replica's own certificate uses it"),
-            _ => return Ok(()),
-};
+        ),
+        Some(Role::Replica(_)) if own_role == Some(Role::Replica(None)) => {
+            "cannot revoke an identity that all replicas share. Rotate the CA instead: see \
+                 docs/guides/certificates.md"
+                .to_owned()
+        }
+        _ if is_own => {
+            format!("cannot revoke {identity} because this replica's own certificate uses it")
+        }
+        _ => return Ok(()),
+    };
     Err(Status::failed_precondition(reason))
 }

@@ -29,7 +29,10 @@ impl Operations {
             .service(service)
             .and_then(|service| registry.unpassed_bake(service, successor));
         let problem = match unpassed {
-            Some(bake) => format!("the latest bake of {successor} didn't pass ({})", bake.state),
+            Some(bake) => format!(
+                "the latest bake of {successor} didn't pass ({})",
+                bake.state
+            ),
             None => match self.find_alarm(service, successor).await? {
                 Some(alarm) => format!("service {service} has an alarm: {}", alarm.message),
                 None => return Ok(()),

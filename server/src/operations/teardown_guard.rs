@@ -210,8 +210,7 @@ mod tests {
     fn in_flight_requests_block_teardown_and_list_busiest_callers() {
         assert_eq!(check(0, &[]), Ok(Vec::new()));
         let rejected = check(0, &[("web-1", 1)]).expect_err("a request in flight");
-        let warning =
-            "catalog v1 has 1 request in flight from 1 caller: \"web-1\" (1). Wait";
+        let warning = "catalog v1 has 1 request in flight from 1 caller: \"web-1\" (1). Wait";
         assert!(rejected.starts_with(warning), "{rejected}");
 
         let callers = [("a", 1), ("b", 2), ("c", 9), ("d", 4), ("e", 5), ("f", 6)];

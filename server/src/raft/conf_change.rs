@@ -127,9 +127,7 @@ pub enum ChangeError {
     )]
     Behind { id: ReplicaId, behind: u64 },
     /// The learner to be promoted isn't responding.
-    #[error(
-        "replica {id} is not responding; check that it is running and reachable, then retry"
-    )]
+    #[error("replica {id} is not responding; check that it is running and reachable, then retry")]
     Unresponsive { id: ReplicaId },
     #[error("replica {id} is the last voter and cannot be removed")]
     LastVoter { id: ReplicaId },
@@ -249,13 +247,18 @@ impl ConfChangeEntry {
             return Err(malformed(format!("unknown transition {}", conf.transition)));
         }
         if conf.changes.len() > STEPS_MAX {
-            return Err(malformed(format!("too many steps ({})", conf.changes.len())));
+            return Err(malformed(format!(
+                "too many steps ({})",
+                conf.changes.len()
+            )));
         }
         for step in &conf.changes {
             if ConfChangeType::try_from(step.change_type).is_err() || step.node_id == 0 {
                 let kind = step.change_type;
                 let id = step.node_id;
-                return Err(malformed(format!("invalid step of type {kind} for replica {id}")));
+                return Err(malformed(format!(
+                    "invalid step of type {kind} for replica {id}"
+                )));
             }
         }
 

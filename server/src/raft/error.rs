@@ -39,8 +39,10 @@ pub enum ProposeError {
     #[error(transparent)]
     Members(ChangeError),
     /// The command is too large for a log entry.
-    #[error("the request is too large ({bytes} bytes encoded, limit {max}); split it into smaller \
-         requests")]
+    #[error(
+        "the request is too large ({bytes} bytes encoded, limit {max}); split it into smaller \
+         requests"
+    )]
     TooLarge { bytes: usize, max: usize },
     #[error(transparent)]
     Unreadable(#[from] EntryError),

@@ -77,7 +77,7 @@ impl Record {
                 identity: Identity::parse(&self.identity).unwrap_or_default(),
             },
             reason: Reason::parse(&self.reason).unwrap_or_default(),
- removed_replica: self.removed_replica.map(ReplicaId),
+            removed_replica: self.removed_replica.map(ReplicaId),
         }
     }
 }

@@ -37,9 +37,7 @@ pub enum MessageError {
         found: u64,
         expected: u64,
     },
-    #[error(
-        "replica {from} is not a known peer in this cluster"
-    )]
+    #[error("replica {from} is not a known peer in this cluster")]
     NotAMember { from: ReplicaId },
     #[error(
         "replica {from} has an unexpected disk ID ({disk_id:016x}); if its data directory was \
@@ -125,9 +123,8 @@ fn check_shape(kind: MessageType, message: &Message) -> Result<(), MessageError>
         MessageType::MsgPropose => proposal_violation(message),
         MessageType::MsgAppend => append_violation(message),
         MessageType::MsgSnapshot => snapshot_violation(message),
-        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
-            (message.entries.len() != 1).then(|| "expected exactly one entry containing the read ID".to_owned())
-        }
+        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => (message.entries.len() != 1)
+            .then(|| "expected exactly one entry containing the read ID".to_owned()),
         _ => (!message.entries.is_empty()).then(|| "expected no entries".to_owned()),
     };
 
@@ -152,7 +149,10 @@ fn term_violation(kind: MessageType, message: &Message) -> Option<String> {
 /// every replica.
 fn proposal_violation(message: &Message) -> Option<String> {
     if !(1..=ENTRIES_PER_MESSAGE_MAX).contains(&message.entries.len()) {
-        return Some(format!("invalid batch size ({} commands)", message.entries.len()));
+        return Some(format!(
+            "invalid batch size ({} commands)",
+            message.entries.len()
+        ));
     }
 
     message.entries.iter().find_map(|entry| {

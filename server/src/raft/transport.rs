@@ -235,7 +235,11 @@ impl Peers {
                 let Some(peer) = self.inner.open(id, contact.clone()) else {
                     return;
                 };
-                tracing::info!(peer = id.0, address = contact.address, "peer address changed");
+                tracing::info!(
+                    peer = id.0,
+                    address = contact.address,
+                    "peer address changed"
+                );
                 address_book.non_members.remove(&id);
                 address_book.announced.insert(id, contact);
                 address_book.members.insert(id, peer);
@@ -244,7 +248,11 @@ impl Peers {
                 let Some(peer) = self.inner.open(id, contact.clone()) else {
                     return;
                 };
-                tracing::info!(peer = id.0, address = contact.address, "learned the address of an unknown replica");
+                tracing::info!(
+                    peer = id.0,
+                    address = contact.address,
+                    "learned the address of an unknown replica"
+                );
                 if address_book.non_members.len() >= NON_MEMBERS_MAX {
                     address_book.non_members.pop_first();
                 }

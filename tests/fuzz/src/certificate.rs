@@ -1,11 +1,11 @@
-//! A certificate. Any client can send one, before its signature is verified.
+//! Fuzzes certificate parsing, which any client can reach before signature verification.
 
 use trimtab_tls::Certificate;
 use trimtab_tls::credentials::GRACE_MAX;
 
 use crate::Target;
 
-/// Parses a certificate, and calculates with its dates.
+/// Parses a certificate and checks its date arithmetic.
 pub const TARGET: Target = Target {
     name: "certificate",
     run,
@@ -17,7 +17,7 @@ fn run(input: &[u8]) -> Option<()> {
     let validity = certificate.not_before..=certificate.not_after;
     assert!(validity.contains(&certificate.renewal_due()));
     assert!(certificate.grace_expires_at(GRACE_MAX) >= certificate.not_after);
-    // Logs and terminals show the identity.
+    // The identity is written to logs and terminals.
     assert!(!certificate.identity.as_str().contains(char::is_control));
     Some(())
 }

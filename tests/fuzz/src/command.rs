@@ -1,4 +1,4 @@
-//! A command in a log entry. If it causes a panic, it stops every replica at each start.
+//! Fuzzes log commands. A command that panics would put every replica in a crash loop.
 
 use trimtab_registry::command::Command;
 use trimtab_registry::revision::Position;

@@ -1,4 +1,4 @@
-//! The first bytes of a connection. Anyone can send them.
+//! Fuzzes the handling of a connection's first bytes, which are unauthenticated.
 
 #[path = "../../../server/src/net/socket/opening.rs"]
 mod opening;
@@ -8,7 +8,7 @@ use tokio::io::ReadBuf;
 use self::opening::{Opening, Progress};
 use crate::Target;
 
-/// Receives the input in pieces. Its first byte is the size of a piece.
+/// Feeds the input in chunks, using its first byte as the chunk size.
 pub const TARGET: Target = Target {
     name: "connection_opening",
     run,
@@ -27,7 +27,7 @@ fn run(input: &[u8]) -> Option<()> {
     opening.receive(&[]);
     pass_on(&mut opening, &mut passed);
 
-    // The server gets all bytes. Some of an authority may be overwritten with dots.
+    // Every byte must reach the server, though parts of `:authority` may be replaced with dots.
     assert!(!opening.has_more());
     assert_eq!(passed.len(), sent.len());
     let mut pairs = passed.iter().zip(sent);

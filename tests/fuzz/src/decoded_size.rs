@@ -1,4 +1,4 @@
-//! A request of a client, whose fields are counted before it is decoded.
+//! Fuzzes the size check that counts a request's fields before decoding it.
 
 use prost::Message as _;
 use prost_types::value::Kind;
@@ -14,7 +14,7 @@ pub const TARGET: Target = Target {
     seeds: || vec![list([list([]), list([list([])])]).encode_to_vec()],
 };
 
-/// So large that short inputs reach the limit of 8 MiB.
+/// Large enough for short inputs to hit the 8 MiB limit.
 const FIELD_BYTES: usize = 1 << 20;
 const FIELDS_MAX: usize = 8;
 

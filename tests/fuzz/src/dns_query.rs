@@ -1,4 +1,4 @@
-//! A DNS query. Anyone can send one.
+//! Fuzzes DNS queries, which are unauthenticated.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The body of a registration by Eureka's API. Its client may have no certificate.
+//! Fuzzes Eureka registration bodies, which may come from unauthenticated clients.
 
 use trimtab_registry::command::RegisterBatch;
 use trimtab_registry::revision::Position;
@@ -8,7 +8,7 @@ use trimtab_server::adapters::eureka::mapping::{to_command, to_info};
 
 use crate::Target;
 
-/// Checks that the registry takes each valid instance, and that its entry names the same one.
+/// Checks that every valid instance registers and is listed with the same ID, address and group.
 pub const TARGET: Target = Target {
     name: "eureka_registration",
     run,
@@ -31,7 +31,7 @@ fn run(input: &[u8]) -> Option<()> {
         .service(&service)
         .and_then(|found| found.instance(&sent.id))
         .expect("registered");
-    // The metadata of Trimtab that a client has set is not listed, so the size can differ.
+    // Listings omit Trimtab metadata set by the client, so the size may not round-trip.
     let listed = to_command(&to_info(&service, stored)).ok()?.instance;
     assert_eq!(
         (listed.id, listed.address, listed.group),

@@ -1,11 +1,11 @@
-//! The golden files of the registry, as valid inputs.
+//! Valid inputs taken from the registry's golden files.
 
 use std::sync::LazyLock;
 
 use trimtab_registry::snapshot::Snapshot;
 use trimtab_registry::state::Registry;
 
-/// The registry of the golden snapshot.
+/// The registry restored from the golden snapshot.
 pub(crate) static REGISTRY: LazyLock<Registry> = LazyLock::new(|| {
     let snapshot = Snapshot::decode(snapshots().remove(0).into()).expect("a snapshot");
     Registry::restore(snapshot).expect("a registry")
@@ -23,7 +23,7 @@ pub(crate) fn snapshots() -> Vec<Vec<u8>> {
     ))
 }
 
-/// Empty lines separate the values.
+/// Decodes hex values separated by blank lines.
 fn values(file: &str) -> Vec<Vec<u8>> {
     let decode = |value: &str| {
         let digits = value.replace('\n', "");

@@ -1,7 +1,7 @@
-//! What the fuzzer runs: each parser of untrusted bytes, with valid inputs to start from.
+//! Fuzz targets and seed inputs for every parser of untrusted data.
 //!
-//! `libfuzzer/` has the programs for `cargo fuzz`, and README.md says how to run them. The targets
-//! are in this workspace so that every build compiles them, and a test runs them without a fuzzer.
+//! `libfuzzer/` contains the `cargo fuzz` binaries; see README.md for how to run them. The targets
+//! live in the main workspace so that they're always compiled and can be tested without a fuzzer.
 
 #![allow(
     clippy::expect_used,
@@ -26,19 +26,19 @@ pub mod view_delta;
 use std::fs;
 use std::path::Path;
 
-/// A parser and the checks of its result.
+/// A parser under test, with assertions on its output.
 #[derive(Debug)]
 pub struct Target {
-    /// The name of its program in `libfuzzer/`.
+    /// The name of the target's binary in `libfuzzer/`.
     pub name: &'static str,
-    /// Returns `None` if the parser refuses the input. Panics if it finds a bug.
+    /// Runs one input, returning `None` if the parser rejects it and panicking on a bug.
     pub run: fn(&[u8]) -> Option<()>,
     /// Inputs that the parser accepts.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
 impl Target {
-    /// Writes the seeds to the directory in which `cargo fuzz` keeps the inputs of this target.
+    /// Writes the seeds to this target's `cargo fuzz` corpus directory.
     pub fn write_seeds(&self) {
         let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("libfuzzer/corpus");
         let corpus = corpus.join(self.name);

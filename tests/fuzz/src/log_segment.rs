@@ -1,4 +1,4 @@
-//! A segment of the write-ahead log, as a damaged disk returns it.
+//! Fuzzes recovery from a corrupt write-ahead log segment.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -12,7 +12,7 @@ use trimtab_server::raft::storage::store::{Round, Storage};
 use crate::Target;
 use crate::disk::Disk;
 
-/// Opens a data directory whose newest segment is the input: as it is, and with correct checksums.
+/// Loads the input as a data directory's newest segment, both as is and with valid checksums.
 pub const TARGET: Target = Target {
     name: "log_segment",
     run,
@@ -76,7 +76,7 @@ fn load(segment: Vec<u8>) -> Option<()> {
     check_entries(&saved).ok()
 }
 
-/// Corrects the checksums of all records, because a fuzzer cannot guess them.
+/// Recomputes every record's checksums, which a fuzzer can't guess.
 fn with_checksums(mut segment: Vec<u8>) -> Vec<u8> {
     let mut offset = 0;
     while let Some(length) = segment[offset..].first_chunk::<4>().copied() {

@@ -1,4 +1,4 @@
-//! The metrics of an instance. It can register any address.
+//! Fuzzes the metrics parser. Scrapes are untrusted, since an instance can register any address.
 
 use trimtab_load::scrape::Scrape;
 use trimtab_load::scrape::parser::{Parser, ROUTES_MAX};
@@ -6,7 +6,7 @@ use trimtab_load::scrape::series::Selector;
 
 use crate::Target;
 
-/// Checks that the result is bounded, and does not depend on the parts in which it arrives.
+/// Checks that the result is bounded and independent of how the input is chunked.
 pub const TARGET: Target = Target {
     name: "scrape",
     run,
@@ -30,7 +30,7 @@ fn run(input: &[u8]) -> Option<()> {
     assert_eq!(
         whole
             .since(&parts)
-            .expect("no counter falls")
+            .expect("no counter decreased")
             .requests
             .requests(),
         0

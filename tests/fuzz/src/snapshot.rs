@@ -1,4 +1,4 @@
-//! A snapshot of the registry, from a disk, a leader or a backup.
+//! Fuzzes registry snapshots, which can come from disk, the leader or a backup.
 
 use bytes::Bytes;
 use trimtab_registry::snapshot::Snapshot;
@@ -23,7 +23,7 @@ fn run(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// A replica must be able to start from each snapshot that it writes.
+/// Asserts that a registry can be restored from its own snapshot.
 pub(crate) fn assert_restorable(registry: &Registry) {
     let bytes: Vec<u8> = registry.snapshot().encode().flatten().collect();
     let snapshot = Snapshot::decode(bytes.into()).expect("its own snapshot is valid");

@@ -1,4 +1,4 @@
-//! A view and a delta to it, as a caller receives them. A panic would stop the user's process.
+//! Fuzzes the client's view and delta decoding, where a panic would crash the user's application.
 
 use prost::Message as _;
 use trimtab_client_core::watch::received_view::ReceivedView;
@@ -10,7 +10,7 @@ use trimtab_proto::{checksum, digest};
 
 use crate::Target;
 
-/// Decodes a view with its length, and applies the delta that follows it.
+/// Decodes a length-prefixed view and applies the delta that follows it.
 pub const TARGET: Target = Target {
     name: "view_delta",
     run,

@@ -21,10 +21,10 @@ const TARGETS: &[Target] = &[
     view_delta::TARGET,
 ];
 
-/// Damaged inputs for each target.
+/// Number of mutated inputs per target.
 const RUNS: usize = 1_000;
 
-/// A fuzzer that starts from refused inputs rarely gets past the first check.
+/// A fuzzer that starts from invalid seeds rarely gets past the first validation check.
 #[test]
 fn seeds_are_accepted() {
     for target in TARGETS {
@@ -37,7 +37,7 @@ fn seeds_are_accepted() {
 }
 
 #[test]
-fn damaged_seeds_cause_no_panic() {
+fn mutated_seeds_do_not_panic() {
     let mut rng = SmallRng::seed_from_u64(1);
     for target in TARGETS {
         for mut input in (target.seeds)().into_iter().cycle().take(RUNS) {
@@ -55,7 +55,7 @@ fn damaged_seeds_cause_no_panic() {
 }
 
 #[test]
-fn each_target_has_a_program() {
+fn every_target_has_a_libfuzzer_binary() {
     let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("libfuzzer");
     let manifest = fs::read_to_string(fuzz.join("Cargo.toml")).expect("readable");
     for Target { name, .. } in TARGETS {

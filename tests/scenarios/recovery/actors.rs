@@ -1,4 +1,4 @@
-//! A caller whose calls must not fail, and instances that stay registered.
+//! The callers and instances that keep running throughout a recovery.
 
 use trimtab_client::{Client, Registration};
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
@@ -6,7 +6,7 @@ use trimtab_tests::eventually::eventually;
 use trimtab_tests::instance::Instance;
 use trimtab_tests::traffic::Traffic;
 
-/// Starts a caller as soon as a replica knows the service.
+/// Waits for the service to be registered, then starts sending traffic to it.
 pub(super) async fn start_caller(endpoints: &str, service: &str) -> Traffic {
     let client = Client::new(endpoints).expect("valid");
     let known = eventually(

@@ -1,5 +1,6 @@
-//! A registry that lost all its data and starts empty. Instances report their earlier routes, and
-//! callers follow the new registry.
+//! Recovery from total data loss without a backup.
+//!
+//! Instances report their last known routes to the empty registry, and callers switch over to it.
 
 use std::net::TcpListener;
 
@@ -16,11 +17,10 @@ use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use super::actors::{instance, start_caller};
 use super::{confirmed, switch};
 
-/// The number of services. It is random which group of a service registers first, so each service
-/// is one attempt.
+/// Groups re-register in random order, so each service is an independent trial of that race.
 const SERVICES: usize = 25;
 
-/// Deletes the data of the only replica, and starts the replica again with the same configuration.
+/// Wipes the only replica's data and restarts it with the same configuration.
 async fn lose_all_data(cluster: &mut Cluster) {
     cluster.stop(1).await;
     cluster.destroy(1);
@@ -32,12 +32,12 @@ fn name(number: usize) -> String {
     format!("service{number}")
 }
 
-/// The group that has the traffic of a service before the loss.
+/// Returns the group that receives a service's traffic before the data loss.
 fn live_group(number: usize) -> &'static str {
     if number.is_multiple_of(2) { "v1" } else { "v2" }
 }
 
-/// Registers an instance of each service. All instances belong to one process.
+/// Registers one instance of each service, all from the same process.
 async fn register_all(client: &Client, group: &str) -> Vec<Registration> {
     let address = address_of(group);
     let registered =
@@ -58,14 +58,13 @@ async fn instances(operator: &AdminClient) -> usize {
 async fn dark_group_gets_no_weight_after_the_registry_lost_its_data() {
     let cluster = Cluster::start(1).await;
     let endpoints = cluster.endpoints();
-    // The second and third registry are lost as soon as all instances are registered.
+    // Lose the data three times in a row, each as soon as all instances have registered.
     live_groups_keep_their_weight(cluster, &endpoints, 3).await;
 }
 
-/// Most endpoints do not answer, so instances find the new registry at different times, up to 10
-/// seconds after its start.
+/// Unresponsive endpoints stagger re-registration over the new registry's first 10 seconds.
 #[tokio::test(flavor = "multi_thread")]
-async fn dark_group_gets_no_weight_though_most_endpoints_accept_connections_and_never_answer() {
+async fn dark_group_gets_no_weight_even_if_most_endpoints_hang() {
     let cluster = Cluster::start(1).await;
     let silent = [(); 4].map(|()| TcpListener::bind(unused_address()).expect("a free port"));
     let silent = silent
@@ -77,10 +76,10 @@ async fn dark_group_gets_no_weight_though_most_endpoints_accept_connections_and_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn report_replaces_the_route_of_a_first_registration_at_any_time() {
+async fn reported_route_replaces_the_default_route_even_after_warmup() {
     let mut cluster = Cluster::start(1).await;
     cluster.register(1, "catalog", "v2", "b").await;
-    // After a restart, the registry does not count as new.
+    // Restart to end the registry's warmup period.
     cluster.stop(1).await;
     cluster.restart(1).await;
     cluster.wait_until_all_ready().await;
@@ -88,10 +87,10 @@ async fn report_replaces_the_route_of_a_first_registration_at_any_time() {
     is_served_by_v1(&cluster).await;
 }
 
-/// Simulates that the registry loses its data twice. v1 had the traffic, and registers only after
-/// the second loss. v2 registers first after both losses.
+/// Simulates two data losses. v2 registers first after both, while v1, which originally had the
+/// traffic, only returns after the second.
 #[tokio::test(flavor = "multi_thread")]
-async fn report_replaces_the_route_of_a_first_registration_in_a_lost_registry() {
+async fn reported_route_replaces_a_recovered_default_route() {
     let mut cluster = Cluster::start(1).await;
     let _second = instance(&cluster.endpoints(), "catalog", "v2", "b").await;
     lose_all_data(&mut cluster).await;
@@ -156,7 +155,7 @@ async fn live_groups_keep_their_weight(mut cluster: Cluster, endpoints: &str, lo
     let (first, second) = (client(), client());
     let _first = register_all(&first, "v1").await;
     let _second = register_all(&second, "v2").await;
-    // Instances get their routes on these streams.
+    // Instances learn their service's route from the keepalive stream.
     let streams = async || cluster.status(1).await[0].keepalive_streams;
     eventually("keepalives", streams, |streams| *streams >= 2).await;
     let operator = cluster.operator();
@@ -189,8 +188,7 @@ async fn live_groups_keep_their_weight(mut cluster: Cluster, endpoints: &str, lo
 #[tokio::test(flavor = "multi_thread")]
 async fn callers_follow_a_registry_that_started_empty() {
     let mut cluster = Cluster::start(1).await;
-    // The revisions of the new registry start again from 1. They stay below this revision for a
-    // long time.
+    // Push the revision well above any that the new registry, starting from 1, will reach.
     for number in 0..50 {
         cluster.register(1, &name(number), "v1", "i").await;
     }
@@ -211,7 +209,7 @@ async fn callers_follow_a_registry_that_started_empty() {
     let switched = switch(&operator, "v2").await;
     let followed = timeout(WAIT_TIMEOUT, confirmed(&operator, switched)).await;
     followed.expect("the caller follows the new registry");
-    // A call that started before the switch may still be in flight.
+    // A request sent before the switch may still be in flight.
     caller.wait_for_group("v2").await;
     let before = caller.served_by("v1");
     caller.wait_for_group("v2").await;

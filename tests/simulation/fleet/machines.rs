@@ -1,5 +1,4 @@
-//! Machines with several instances of a release. One call registers all of them that are not
-//! registered.
+//! Colocated instances of a release, which register together in one batch request.
 
 use trimtab_registry::instance::BatchInstance;
 use trimtab_registry::revision::Revision;
@@ -8,14 +7,15 @@ use super::{Instance, Lifecycle, REGISTER_TIMEOUT};
 use crate::rng::SimRng;
 use crate::world::World;
 
-/// The call number of an instance that waits for the call of another one.
+/// Placeholder request ID for an instance that is waiting on another instance's batch.
 const BATCHED_CALL_ID: u64 = 0;
 
-/// The other instances that the call of an instance registers.
+/// The additional instances in a batch registration, with their fleet indexes.
 pub(super) type Batch = Vec<(usize, BatchInstance)>;
 
 impl Instance {
-    /// Creates another instance on the same machine. Only its id, its port and its state differ.
+    /// Creates another instance of the same release on this machine, with the same TTL and
+    /// capacity.
     pub(crate) fn colocated(&self, number: usize, replicas: u64, rng: &mut SimRng) -> Self {
         let names = (self.service.as_ref(), self.group.as_ref());
         Self {
@@ -26,7 +26,7 @@ impl Instance {
         }
     }
 
-    /// Whether it will register at its next wake-up.
+    /// Returns whether the instance will register when it next wakes.
     fn will_register(&self, now: u64) -> bool {
         let waits = self.waits.is_some_and(|(_, deadline)| deadline > now);
         matches!(self.life, Lifecycle::NotStarted | Lifecycle::Alive)
@@ -34,7 +34,7 @@ impl Instance {
             && !waits
     }
 
-    /// Handles the answer to the call of another instance, perhaps with a lease.
+    /// Handles the result of a batch that included this instance. `lease` is `None` if it failed.
     fn on_batch_response(&mut self, now: u64, lease: Option<Revision>) {
         if self.waits.is_some_and(|(call, _)| call == BATCHED_CALL_ID) {
             self.waits = None;
@@ -46,8 +46,8 @@ impl Instance {
 }
 
 impl World {
-    /// If an instance will register now, its call also registers the others on its machine that are
-    /// not registered.
+    /// If an instance is about to register, adds its machine's other unregistered instances to the
+    /// batch.
     pub(crate) fn build_batch(&mut self, number: usize) {
         let (now, machine) = (self.now, self.fleet[number].machine);
         if !self.fleet[number].will_register(now) {
@@ -68,11 +68,11 @@ impl World {
         self.fleet[number].batch = batch;
     }
 
-    /// Tells the other instances the answer to the call that registers them.
+    /// Passes a batch registration's result to the other instances in the batch.
     pub(crate) fn notify_batch(&mut self, number: usize) {
         let batch = std::mem::take(&mut self.fleet[number].batch);
         let lease = self.fleet[number].lease.as_ref().map(|key| key.lease);
-        self.counts.together += u64::from(lease.is_some() && !batch.is_empty());
+        self.counts.batch_registrations += u64::from(lease.is_some() && !batch.is_empty());
         for (other, _) in batch {
             self.fleet[other].on_batch_response(self.now, lease);
         }

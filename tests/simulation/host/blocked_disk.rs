@@ -1,4 +1,4 @@
-//! A disk that blocks the Raft thread. The other threads of the replica continue.
+//! A disk stall that blocks the Raft thread while the rest of the replica keeps running.
 
 use trimtab_registry::replica::ReplicaId;
 use trimtab_server::raft::error::FatalError;
@@ -8,7 +8,7 @@ use super::Host;
 use crate::planted::PlantedBug;
 
 impl Host {
-    /// From now on, the inputs of Raft wait.
+    /// Starts queuing Raft inputs instead of processing them.
     pub(crate) fn block(&mut self) {
         self.blocked_inputs.get_or_insert_default();
     }
@@ -17,20 +17,20 @@ impl Host {
         self.blocked_inputs.is_some()
     }
 
-    /// Lets Raft continue with the inputs that waited.
+    /// Ends the stall and processes the queued inputs.
     pub(crate) fn unblock(&mut self) -> Result<(), FatalError> {
         let mut inputs = self.blocked_inputs.take().into_iter().flatten();
         self.engine.report_stall();
         inputs.try_for_each(|input| self.round(vec![input], 0))
     }
 
-    /// The leader, if this replica is current.
+    /// Returns the leader's ID if this replica is healthy and caught up.
     pub(crate) fn leader_if_current(&self) -> Option<ReplicaId> {
         let works = !self.is_blocked() && !self.is_halted && !self.replica().is_stuck();
         (works && self.is_caught_up && self.leader_id != ReplicaId::NONE).then_some(self.leader_id)
     }
 
-    /// `leader_of_others` is what the other replicas would answer.
+    /// Updates whether this replica may serve, given the leader that its peers would report.
     pub(crate) fn check_serving(&mut self, leader_of_others: Option<ReplicaId>) {
         let is_unnoticed =
             self.is_blocked() && self.setup.planted == Some(PlantedBug::BlockedDiskUnnoticed);
@@ -48,7 +48,7 @@ impl Host {
         self.serving_check.serving(self.uptime())
     }
 
-    /// Whether its callers are not told to look for another replica.
+    /// Returns whether the replica has callers that it hasn't warned about stale views.
     pub(crate) fn keeps_callers(&self) -> bool {
         !self.cut_off && !self.streams.is_empty()
     }

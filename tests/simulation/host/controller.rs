@@ -1,5 +1,4 @@
-//! Runs the production controller of rollouts while the replica leads, as `controllers::rollouts`
-//! does.
+//! Drives the production rollout controller on the leader, mirroring `operations::rollout_loop`.
 
 use std::collections::BTreeSet;
 
@@ -23,10 +22,10 @@ use crate::planted::PlantedBug;
 use crate::rollouts::DecidedMove;
 use crate::rollouts::baseline;
 
-/// How long a replica has to answer a poll in milliseconds, as in production.
+/// Poll timeout in milliseconds, matching production.
 const POLL_TIMEOUT: u64 = 800;
 
-/// The state of the loop in one process.
+/// Per-process state of the rollout loop.
 #[derive(Debug, Default)]
 pub(super) struct ControllerLoop {
     controller: Option<Controller>,
@@ -35,12 +34,12 @@ pub(super) struct ControllerLoop {
     polls: u64,
 }
 
-/// A poll that waits for answers.
+/// An in-flight poll for every replica's request totals.
 #[derive(Debug)]
 struct Polling {
     id: u64,
     until: u64,
-    /// The term and the registry of the tick.
+    /// The term when the poll started. `registry` was captured at the same time.
     term: u64,
     registry: Registry,
     waits_for: BTreeSet<ReplicaId>,
@@ -48,12 +47,12 @@ struct Polling {
 }
 
 impl Host {
-    /// Adds a report of a caller to the totals.
+    /// Adds a caller's load report to this replica's totals.
     pub(crate) fn count_requests(&self, loads: Vec<(Subject, Load)>) {
         self.reports.report(self.uptime(), None, loads);
     }
 
-    /// Ends a poll whose time is over, or starts the next tick.
+    /// Finishes a poll that has timed out, or ticks the controller when due.
     pub(super) fn control_rollouts(&mut self) {
         match &self.rollouts.polling {
             Some(polling) if polling.until <= self.now => self.analyze(),
@@ -96,13 +95,13 @@ impl Host {
         self.polled(id, own, self.totals(&services));
     }
 
-    /// This replica's answer to a poll.
+    /// Returns this replica's response to a poll.
     pub(super) fn totals(&self, services: &[ServiceName]) -> LoadResponse {
         self.reports
             .totals(self.uptime(), services, TablePeriod::Total)
     }
 
-    /// Handles the answer of a replica to a poll.
+    /// Records a replica's poll response, and runs the analysis once all have responded.
     pub(super) fn polled(&mut self, id: u64, replica: ReplicaId, totals: LoadResponse) {
         let polling = self.rollouts.polling.as_mut();
         let Some(polling) = polling.filter(|polling| polling.id == id) else {
@@ -141,7 +140,7 @@ impl Host {
                     seen: polling.registry.clone(),
                     command,
                 }),
-                Decision::TearDown { .. } => panic!("no plan asks for {decision:?}"),
+                Decision::TearDown { .. } => panic!("no simulated plan requests a teardown: {decision:?}"),
             }
         }
     }

@@ -1,5 +1,4 @@
-//! Updates the leases and the views after a replica applied entries, as the production publisher
-//! does.
+//! Updates leases and views as a replica applies entries, mirroring `node::event_dispatch`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,13 +19,13 @@ use trimtab_server::raft::status::ConsensusStatus;
 
 use crate::planted::PlantedBug;
 
-/// The lessor of one process, with planted bugs.
+/// The production lessor, wrapped with hooks for planted bugs.
 #[derive(Debug)]
 pub(crate) struct SimulatedLessor {
     planted: Option<PlantedBug>,
     pub(crate) inner: Lessor,
     leading: Option<u64>,
-    /// The leases that a planted bug expires at the next check, whatever happened.
+    /// Leases that `UnfencedExpiry` will unconditionally expire in the next proposal.
     stale: Vec<LeaseKey>,
 }
 
@@ -60,9 +59,10 @@ impl SimulatedLessor {
         self.inner.on_applied(&result);
     }
 
-    /// Looks for expired leases after `elapsed` of real time. `last` is the last index of the log.
+    /// Advances lease time by `elapsed` and returns the command to propose, if any. `last` is the
+    /// last log index.
     pub(crate) fn check_leases(&mut self, elapsed: Duration, last: u64) -> Option<Command> {
-        // With this bug, the lessor takes a pause for many checks that came in time.
+        // `PausesCount` hides a pause from the lessor by splitting it into many regular checks.
         let checks = match self.planted {
             Some(PlantedBug::PausesCount) => {
                 (elapsed.div_duration_f64(CHECK_INTERVAL) as u32).max(1)
@@ -83,8 +83,8 @@ impl SimulatedLessor {
         Some(command)
     }
 
-    /// The planted bug: an instance that was SUSPECT once is removed at the next check, whatever
-    /// happened since.
+    /// Implements `UnfencedExpiry`, which expires formerly suspect instances even though their
+    /// keepalives have resumed.
     fn unfence(&mut self, expiries: &mut ExpireLeases, last: u64) {
         for key in std::mem::take(&mut self.stale) {
             expiries.suspect.push(key.clone());

@@ -1,5 +1,5 @@
-//! The other replicas, as one process knows them: messages to and from them, and questions about
-//! its own removal.
+//! A replica's communication with its peers: Raft transport, sender verification and removal
+//! checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,16 +20,17 @@ use super::Host;
 use crate::packet::{Node, Packet, Request};
 use crate::planted::PlantedBug;
 
-/// The time between two questions about its removal in milliseconds, as in production: before and
-/// after it knows of the removal.
+/// Intervals between removal checks before and after a replica learns that it was removed, in
+/// milliseconds. Both match production.
 const REMOVAL_CHECK_INTERVAL: u64 = 2_000;
-const FAREWELL_INTERVAL: u64 = 200;
+const REMOVAL_CONFIRM_INTERVAL: u64 = 200;
 
-/// The time after which a member does not answer a question any more, in milliseconds.
+/// How long to wait for a member to vouch for an unknown sender, in milliseconds.
 const RESPONSE_TIMEOUT: u64 = 1_000;
 
-/// Outgoing messages, with the data directory that each is for. Also the data directories of the
-/// members, and of other replicas that sent messages.
+/// The Raft transport, which queues each message with its recipient's disk ID.
+///
+/// Tracks the disk IDs of members and of `guests`, which are non-members that have sent messages.
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
     pub(super) messages: Vec<(u64, Message)>,
@@ -37,12 +38,12 @@ pub(super) struct Outgoing {
     pub(super) guests: BTreeMap<ReplicaId, u64>,
 }
 
-/// Senders that this replica does not know as members.
+/// Senders that aren't in this replica's copy of the membership.
 #[derive(Debug, Default)]
 pub(super) struct UnknownSenders {
-    /// Those that a member has named, with their data directories.
+    /// Accepted senders, with their disk IDs.
     named: BTreeSet<(ReplicaId, u64)>,
-    /// The other ones.
+    /// Senders awaiting verification.
     waiting: BTreeMap<ReplicaId, WaitingSender>,
 }
 
@@ -50,7 +51,7 @@ pub(super) struct UnknownSenders {
 struct WaitingSender {
     disk: u64,
     last_message: Message,
-    /// Since when no member has answered a question about it.
+    /// When verification started.
     since: u64,
 }
 
@@ -71,13 +72,13 @@ impl Transport for Outgoing {
 }
 
 impl Outgoing {
-    /// Does the same as `Peers::meet`.
-    fn meet(&mut self, id: ReplicaId, disk: u64, is_owed: bool) {
+    /// Records which disk should receive replies to `id`, mirroring the production transport.
+    fn record_sender(&mut self, id: ReplicaId, disk: u64, needs_reply: bool) {
         match self.members.get(&id) {
             Some(known) if *known == disk => {
                 self.guests.remove(&id);
             }
-            Some(_) if !is_owed => {}
+            Some(_) if !needs_reply => {}
             Some(_) | None => {
                 self.guests.insert(id, disk);
             }
@@ -86,8 +87,8 @@ impl Outgoing {
 }
 
 impl Host {
-    /// Accepts a message as `handle::deliver` does. Refuses messages for another data directory,
-    /// and remembers unknown senders.
+    /// Decodes a Raft message, returning `None` if it's addressed to another disk or its sender
+    /// hasn't been accepted.
     pub(super) fn step(
         &mut self,
         (from_disk, to_disk): (u64, u64),
@@ -98,7 +99,7 @@ impl Host {
             return Ok(None);
         }
         let message = message::decode(bytes)
-            .map_err(|error| FatalError::Raft(format!("a replica's message: {error}")))?;
+            .map_err(|error| FatalError::Raft(format!("invalid Raft message: {error}")))?;
         if !unchecked && !self.is_sender_accepted(from_disk, &message) {
             return Ok(None);
         }
@@ -113,11 +114,11 @@ impl Host {
             Some(known) if unchecked => known.disk_id,
             Some(_) | None => {
                 let is_new = message.term >= self.replica().term();
-                let is_owed = is_new
+                let needs_reply = is_new
                     && !self.is_leader()
                     && is_accepted_from_any_sender(message.get_msg_type());
                 let transport = &mut self.engine.parts().transport;
-                transport.meet(from, from_disk, is_owed);
+                transport.record_sender(from, from_disk, needs_reply);
                 from_disk
             }
         };
@@ -127,8 +128,8 @@ impl Host {
         }
     }
 
-    /// Checks a sender as `handle::sender` does. The message of an unknown one waits for the answer
-    /// of a member.
+    /// Verifies a sender, mirroring `raft::handle::sender`. An unknown sender's latest message is
+    /// held until a member vouches for it.
     fn is_sender_accepted(&mut self, disk: u64, message: &Message) -> bool {
         let from = ReplicaId(message.from);
         match self.replica().membership().sender(from, disk) {
@@ -160,7 +161,8 @@ impl Host {
         false
     }
 
-    /// Handles the answer about an unknown sender.
+    /// Handles a member's response about an unknown sender, releasing the held message if the
+    /// sender is a voter.
     pub(super) fn on_voter_response(
         &mut self,
         id: u64,
@@ -178,7 +180,7 @@ impl Host {
         Some(self.accept(waiting.disk, waiting.last_message))
     }
 
-    /// Asks the other replicas whether this one was removed, as `removal` does.
+    /// Asks peers whether this replica was removed, mirroring `raft::removal`.
     pub(super) fn check_removal(&mut self) {
         if self.next_removal_check > self.now {
             return;
@@ -186,7 +188,7 @@ impl Host {
         let knows = self.replica().is_removed();
         self.next_removal_check = self.now
             + if knows {
-                FAREWELL_INTERVAL
+                REMOVAL_CONFIRM_INTERVAL
             } else {
                 REMOVAL_CHECK_INTERVAL
             };
@@ -200,7 +202,7 @@ impl Host {
         }
     }
 
-    /// What this replica knows about the removal of a disk, if it was removed.
+    /// Returns a removal notice if the replica with this disk is known to have been removed.
     pub(super) fn removal_notice_for(&self, disk_id: u64) -> Option<RemovalNotice> {
         let members = self.replica().members();
         let voters = members.voters().map(|id| (id, String::new()));
@@ -214,8 +216,9 @@ impl Host {
             })
     }
 
-    /// Handles the message that this replica was removed, which another one knows from the log.
-    /// Answers to an earlier process are about the disk of that process, and are ignored.
+    /// Handles a peer's confirmation that this replica was removed.
+    ///
+    /// Responses to a previous process are ignored, since it may have had a different disk.
     pub(super) fn on_removal_notice(&mut self, id: u64, notice: RemovalNotice) -> Option<Input> {
         if id != self.incarnation {
             return None;
@@ -225,7 +228,7 @@ impl Host {
         self.removal.may_stop(now).then_some(Input::Removed)
     }
 
-    /// The other members that this replica knows.
+    /// Returns the other members known to this replica.
     pub(crate) fn others(&self) -> Vec<ReplicaId> {
         let members = self.replica().membership().iter();
         let ids = members.map(|(id, _)| id);
@@ -233,7 +236,8 @@ impl Host {
     }
 }
 
-/// A leader's message to start an election at once, as in a transfer of leadership.
+/// Builds the `MsgTimeoutNow` that a leader sends to trigger an election during a leadership
+/// transfer.
 pub(crate) fn campaign_now(from: ReplicaId, to: ReplicaId, term: u64, disks: (u64, u64)) -> Packet {
     let message = Message {
         msg_type: MessageType::MsgTimeoutNow as i32,

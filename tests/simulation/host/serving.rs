@@ -1,5 +1,4 @@
-//! How a replica answers requests: proposals and reads through the engine, keepalives by the
-//! leader, views on watch streams.
+//! A replica's request handling: proposals, reads, keepalives, watch streams and ack collection.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,13 +30,13 @@ use crate::packet::{Call, Confirmed, Node, Observed, Packet, Reply, Request, Rou
 use crate::planted::PlantedBug;
 use crate::scripts::format_route;
 
-/// How long a replica waits for the acks of the others, in milliseconds.
+/// Timeout for collecting acks from other replicas.
 const ACK_TIMEOUT_MS: u64 = 1_000;
 
-/// How long a replica waits for a result in milliseconds, as in production.
+/// Timeout for a proposal or read, matching production.
 const OUTCOME_TIMEOUT_MS: u64 = 5_000;
 
-/// A request to the engine, and the sender of its result.
+/// A request awaiting its result from the engine, with the return path for the response.
 pub(super) struct PendingRequest {
     id: u64,
     path: Vec<Node>,
@@ -48,7 +47,7 @@ pub(super) struct PendingRequest {
 enum PendingKind {
     Proposal(Receiver<Result<ProposalResult, ProposeError>>),
     Read(Receiver<Result<u64, ProposeError>>, Vec<ServiceName>),
-    /// A read that shows whether an unknown lease is lost.
+    /// A read barrier to confirm that an unknown lease is really lost.
     Lost(Receiver<Result<u64, ProposeError>>, ReplicaId, LeaseKey),
     Change(Receiver<Result<Option<u64>, ProposeError>>),
 }
@@ -92,7 +91,7 @@ impl Host {
                 self.done.out.respond(id, path, reply);
             }
             Request::Move(command) => return Some(self.propose_move(command)),
-            // The sender has given up, and this has cancelled the call.
+            // The sender's deadline has passed, which cancels the RPC.
             Request::Change { until, .. } if until < self.now => {}
             Request::Change { change, .. } if here => return Some(self.change(id, path, change)),
             Request::Transfer(to) if here => {
@@ -103,7 +102,7 @@ impl Host {
                 let notice = self.removal_notice_for(disk_id);
                 self.done.out.respond(id, path, Reply::Removed(notice));
             }
-            // A replica that waits to join knows no members.
+            // A replica that is waiting to join doesn't know the membership yet.
             Request::IsVoter(_) if self.replica().membership().is_empty() => {}
             Request::IsVoter(replica) => {
                 let is_voter = self.replica().members().is_voter(replica);
@@ -126,8 +125,8 @@ impl Host {
         None
     }
 
-    /// Renews a lease as `lessor_task` does. A missing lease counts as lost only if a read confirms
-    /// it.
+    /// Renews a lease, mirroring `lessor_task`. A missing lease is only reported as lost after a
+    /// linearizable read confirms it.
     fn renew(&mut self, id: u64, path: Vec<Node>, via: ReplicaId, key: LeaseKey) -> Option<Input> {
         let missing = (self.observer.lessor().inner).renew(via, std::slice::from_ref(&key))?;
         if missing.is_empty() {
@@ -146,8 +145,8 @@ impl Host {
         Some(Input::Read(reply))
     }
 
-    /// Changes the members as `grpc::members` does. A leader hands leadership over before it is
-    /// removed or replaced.
+    /// Changes the membership, mirroring `cluster::members`. A leader transfers leadership before
+    /// it's removed or replaced.
     fn change(&mut self, id: u64, path: Vec<Node>, change: Change) -> Input {
         let own = self.id();
         let steps_down = match change {
@@ -218,7 +217,7 @@ impl Host {
         Some(Input::Read(reply))
     }
 
-    /// Sends the answers that are ready.
+    /// Responds to pending requests that have completed or timed out.
     pub(super) fn respond_to_pending(&mut self) -> Result<(), FatalError> {
         for mut pending in std::mem::take(&mut self.pending) {
             let reply = match &mut pending.kind {
@@ -253,7 +252,7 @@ impl Host {
                             .lessor()
                             .inner
                             .renew(*via, std::slice::from_ref(key));
-                        // Without an answer, the instance asks again.
+                        // If leadership was lost, drop the request and let the instance retry.
                         let Some(missing) = renewed else { continue };
                         Some(self.renewed(key, !missing.is_empty()))
                     }
@@ -300,7 +299,8 @@ impl Host {
         found.collect()
     }
 
-    /// A caller opens a watch stream. `newest` is the last position that any replica has applied.
+    /// Accepts or rejects a new watch stream. `newest` is the latest position applied by any
+    /// replica.
     pub(crate) fn open_stream(&mut self, stream: u64, newest: Position) {
         let serves_all = self.setup.planted == Some(PlantedBug::ServesBeforeCaughtUp);
         if !self.is_caught_up && !serves_all || self.stopping {
@@ -324,12 +324,12 @@ impl Host {
             Arc::default(),
         );
         self.streams.insert(stream, watching);
-        // Otherwise the new stream would not be polled.
+        // Make sure that the next flush polls the new stream.
         self.wake_flag.0.store(true, Ordering::Relaxed);
     }
 
-    /// How long the registry still counts as new, as in `grpc::context`. Only the process that
-    /// founded the registry knows it.
+    /// Returns what's left of a new registry's warmup period, mirroring `cluster::readiness`. Only
+    /// a process that bootstrapped the cluster tracks it.
     fn warmup_remaining(&self) -> Option<Duration> {
         let left = WARMUP_PERIOD.checked_sub(self.uptime())?;
         (self.has_bootstrapped && !left.is_zero()).then_some(left)
@@ -350,14 +350,14 @@ impl Host {
         self.flush_streams();
     }
 
-    /// The replica ends a stream.
+    /// Closes a stream from the replica's side.
     fn end_stream(&mut self, stream: u64) {
         self.drop_stream(stream);
         self.done.flows.push((stream, None));
     }
 
-    /// Removes a stream as `watch_body::Session` does. Its caller counts for a while longer,
-    /// whichever side ended the stream.
+    /// Removes a stream, mirroring `watch_body::Session`. Whichever side closed it, the caller
+    /// still counts toward acks for a grace period.
     pub(crate) fn drop_stream(&mut self, stream: u64) {
         if let Some(mut watching) = self.streams.remove(&stream) {
             watching.on_disconnect(self.uptime());
@@ -404,7 +404,7 @@ impl Host {
         self.done.flows.push((stream, Some(response)));
     }
 
-    /// Sends the new messages of all streams.
+    /// Sends pending updates on all streams.
     pub(super) fn flush_streams(&mut self) {
         while self.wake_flag.0.swap(false, Ordering::Relaxed) {
             let context = Context::from_waker(&self.waker);
@@ -415,7 +415,7 @@ impl Host {
                 }
             }
             for (stream, arrived) in response {
-                let arrived = arrived.expect("what production encodes can be decoded");
+                let arrived = arrived.expect("encoded views should decode");
                 self.done.flows.push((stream, Some(arrived)));
             }
         }
@@ -464,7 +464,7 @@ impl Host {
         let own = self.observe(&services);
         let members = self.engine.replica().membership().iter();
         let mut acks = ClusterAcks::default();
-        // With the planted bug, members that were not asked count as if they had no callers.
+        // `AcksOfOneReplica` treats the members it didn't query as having no callers.
         for member in self.member_ids().filter(|id| !waits_for.contains(id)) {
             acks.add_response(member, AcksResponse::default());
         }
@@ -485,7 +485,7 @@ impl Host {
         self.observed(number, own);
     }
 
-    /// Handles the confirmations that another replica has received.
+    /// Merges one replica's acks into a collection, and responds once all replicas have reported.
     pub(super) fn observed(&mut self, number: u64, observed: Observed) {
         let Some(collection) = self.ack_collections.get_mut(&number) else {
             return;
@@ -520,7 +520,7 @@ impl Host {
         let tally = Tally {
             since: collection.since,
             members: collection.members,
-            // The simulation does not model which callers a silent replica has.
+            // Require every response, since an unresponsive replica's callers aren't modeled.
             is_complete: acks.complete()
                 && !collection.is_behind
                 && collection.waits_for.is_empty(),

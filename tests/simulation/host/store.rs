@@ -1,4 +1,4 @@
-//! The storage of a replica: the production code, with a copy of the log for checks, and planted
+//! Production replica storage, wrapped to record log entries for the checks and to inject planted
 //! bugs.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,30 +20,28 @@ use super::observer::publish;
 use crate::disk::Disk;
 use crate::planted::PlantedBug;
 
-/// A round that a planted bug writes later.
+/// A write that `AcknowledgeBeforeSync` has postponed.
 #[derive(Debug)]
 struct DeferredWrite {
     entries: Vec<Entry>,
     hard_state: HardState,
 }
 
-/// The store of one process.
 #[derive(Debug)]
 pub(crate) struct SimulatedStore {
     storage: Storage,
     disk: Disk,
     planted: Option<PlantedBug>,
-    /// Log entries that were not reported as applied yet.
+    /// Log entries not yet reported as applied.
     log: BTreeMap<u64, Entry>,
-    /// The index of an installed snapshot that was not reported yet.
+    /// Index of an installed snapshot that hasn't been reported yet.
     installed: Option<u64>,
     last_index: u64,
-    /// Term and index of the last entry that was kept, or of the snapshot.
+    /// Term and index of the last persisted entry or snapshot.
     pub(super) last: (u64, u64),
     unwritten: Option<DeferredWrite>,
     views: Arc<Views>,
-    /// For a planted bug: the registry after the last round, and the later entries that were
-    /// published.
+    /// State for `PublishBeforeCommit`: a speculative registry and the indexes published early.
     early: (Registry, BTreeSet<u64>),
 }
 
@@ -84,9 +82,9 @@ impl SimulatedStore {
         self.installed.is_some()
     }
 
-    /// Replaces the error of a write in which the process is killed. The process must not handle
-    /// that error as a disk failure.
-    fn survived<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
+    /// Turns a write error caused by simulated power loss into a fatal one, so that the replica
+    /// crashes instead of handling it as a disk failure.
+    fn fatal_on_power_loss<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
         if result.is_err() && self.disk.is_losing_power() {
             return Err(StorageError::Inconsistent {
                 path: PathBuf::new(),
@@ -115,7 +113,7 @@ impl SimulatedStore {
             entries: &entries,
             hard_state,
         });
-        self.survived(saved)
+        self.fatal_on_power_loss(saved)
     }
 
     fn record_last(&mut self, entries: &[Entry]) {
@@ -159,7 +157,7 @@ impl SimulatedStore {
         }
     }
 
-    /// The planted bug: publishes entries that may never be committed.
+    /// Implements `PublishBeforeCommit`, which publishes entries that may never be committed.
     fn publish_early(&mut self) {
         let (registry, shown) = &mut self.early;
         let after = registry.applied().index;
@@ -188,12 +186,12 @@ impl ReplicaStorage for SimulatedStore {
     fn reopen(&mut self) -> Result<(), StorageError> {
         self.unwritten = None;
         let reopened = self.storage.reopen();
-        self.survived(reopened)
+        self.fatal_on_power_loss(reopened)
     }
 
     fn load(&mut self) -> Result<Option<PersistedState>, StorageError> {
         let loaded = self.storage.load();
-        let saved = self.survived(loaded)?;
+        let saved = self.fatal_on_power_loss(loaded)?;
         if let Some(saved) = &saved {
             let at = index_of(&saved.snapshot);
             // A new replica has no snapshot.
@@ -237,7 +235,7 @@ impl ReplicaStorage for SimulatedStore {
     ) -> Result<(), StorageError> {
         self.flush_deferred()?;
         let compacted = self.storage.compact(snapshot, base, hard_state);
-        self.survived(compacted)
+        self.fatal_on_power_loss(compacted)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Checks each log entry against what is true about the releases, their calls and the time.
+//! Checks rollout log entries against the releases' actual health, traffic and elapsed time.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,18 +20,19 @@ use super::{Release, requests_per_report};
 use crate::counts::Counts;
 use crate::world::DRIFT_MAX;
 
-/// The reference for the checks of rollouts.
+/// The ground truth for rollout checks.
 #[derive(Debug, Default)]
 pub(crate) struct RolloutLedger {
-    /// The share of failed calls of each release. The default is 0.
+    /// Each release's error rate, or 0 if absent.
     pub(super) failing_percent: BTreeMap<Release, u64>,
-    /// All calls that were reported to any replica.
+    /// Total requests reported across all replicas.
     pub(super) requests: BTreeMap<Release, RequestCounts>,
-    /// Whether services get worse and callers fall silent. The operator then only ends pauses.
+    /// Whether this run injects outages and reporting gaps. If so, the operator leaves open
+    /// rollouts alone except to resume them.
     pub(crate) has_incidents: bool,
     pub(super) outage_until: u64,
     pub(super) silence: Range<u64>,
-    /// The registry that the leader saw, by the rollout, the time and the term of its decision.
+    /// The registry state behind each decision, keyed by rollout ID, time and term.
     decisions: BTreeMap<(Revision, Timestamp, u64), Registry>,
     steps: BTreeMap<Revision, CurrentStep>,
     /// The releases that were rolled back, and not retried since.
@@ -39,16 +40,17 @@ pub(crate) struct RolloutLedger {
     pub(crate) counts: Counts,
 }
 
-/// The calls to a release, and those of them from before it began to fail.
+/// A release's request counts. `healthy` only includes requests from before it started failing.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RequestCounts {
     pub(super) all: u64,
     pub(super) healthy: u64,
-    /// The further calls that it would have had if all callers had known the newest weights.
+    /// Additional requests that the release would have received if every caller had the latest
+    /// weights.
     missed: u64,
 }
 
-/// The step that a rollout is at.
+/// A rollout's current step.
 #[derive(Debug)]
 struct CurrentStep {
     since: u64,
@@ -71,7 +73,7 @@ fn restarts(canary: &Canary) -> usize {
     restarts.filter(|restart| restart.is_canary).count()
 }
 
-/// 0 before the first step. It grows by one with each step, and with the end of the last one.
+/// Returns the 1-based step number: 0 before the first step, and one past the last on completion.
 fn progress(rollout: &Rollout) -> usize {
     match rollout.state {
         State::Completed => rollout.plan.steps.len() + 1,
@@ -93,7 +95,8 @@ impl RolloutLedger {
         self.failing(&release(canary, &canary.group))
     }
 
-    /// Records the calls that each canary misses in a report that follows the weights of `known`.
+    /// Records how many requests each canary misses when a report uses the possibly stale weights
+    /// in `known`.
     pub(super) fn record_missed_requests(&mut self, known: &Registry, newest: &Registry) {
         let rollouts = newest.rollouts().open();
         for canary in rollouts.flat_map(|rollout| &rollout.canaries) {
@@ -105,11 +108,12 @@ impl RolloutLedger {
         }
     }
 
-    /// Whether the callers of replicas that lag have kept many calls from the canary in this step.
-    /// The judge cannot tell that from calls that hang, so it may suspect the canary.
+    /// Returns whether lagging replicas cost the canary a significant part of its traffic in this
+    /// step.
     ///
-    /// The judge compares the ratio of the canary's calls to those of its controls. So "many" is a
-    /// tenth of the smaller share, which is that of the controls above 50%.
+    /// Canary analysis can't distinguish this from hung requests, so it may suspect the canary.
+    /// Because it compares canary and control traffic as a ratio, the threshold is 10% of whichever
+    /// share is smaller.
     fn misses_requests(&self, canary: &Canary, step: &CurrentStep) -> bool {
         let in_step = |group, count: fn(&RequestCounts) -> u64| {
             let release = release(canary, group);
@@ -130,9 +134,9 @@ impl RolloutLedger {
         self.decisions.insert((command.id, command.at, term), seen);
     }
 
-    /// Describes a rollout that has not ended, and has no lasting reason to be held.
-    pub(super) fn unanswered(&self, registry: &Registry) -> Option<String> {
-        let is_answered = |rollout: &Rollout| {
+    /// Describes a rollout that is neither finished nor legitimately held, if there is one.
+    pub(super) fn unsettled(&self, registry: &Registry) -> Option<String> {
+        let is_settled = |rollout: &Rollout| {
             let mut canaries = rollout.canaries.iter();
             let is_comparable = canaries.all(|canary| self.has_healthy_controls(canary));
             let may_stay = match rollout.finding.cause {
@@ -149,7 +153,7 @@ impl RolloutLedger {
             rollout.state == State::Held && may_stay
         };
         let mut open = registry.rollouts().open();
-        let open = open.find(|rollout| rollout.is_live() && !is_answered(rollout))?;
+        let open = open.find(|rollout| rollout.is_live() && !is_settled(rollout))?;
         Some(format!("{open:?}"))
     }
 
@@ -166,8 +170,8 @@ impl RolloutLedger {
             self.counts.late_moves += u64::from(seen.is_none());
             if let Some(old) = before.rollouts().get(asked.id).filter(|_| is_accepted) {
                 let seen = seen.ok_or("a move was applied in a later term")?;
-                // A control can become ready while a hold is on its way. A hold that lasts is
-                // proposed again with each checkpoint, and so is checked again.
+                // Check against the state that the leader saw, since a control may have become
+                // ready since. An ongoing hold is proposed and checked again at every checkpoint.
                 check_guarantees(seen, old, asked)?;
                 self.check_move(old, asked, time)?;
             }
@@ -211,20 +215,20 @@ impl RolloutLedger {
             Move::Return => {
                 let is_control_bad = canaries.any(|canary| !self.has_healthy_controls(canary));
                 let is_healthy = request.finding.cause == Cause::None;
-                // An outage during a step back looks like the harm of that step back.
+                // An outage during a step back is indistinguishable from harm caused by it.
                 let has_had_outage = self.outage_until > step.since;
                 ensure(
                     is_healthy || is_control_bad || has_had_outage,
-                    "a healthy control ended a step back",
+                    "a step back was reversed despite healthy controls",
                 )
             }
             Move::Advance => {
-                ensure(old.state != State::Paused, "a paused rollout moved on")?;
+                ensure(old.state != State::Paused, "a paused rollout advanced")?;
                 let is_long_enough = elapsed >= 1_000 * planned_seconds(old);
                 ensure(is_long_enough, "a step was shorter than planned")?;
                 let must_pause =
                     old.plan.pause_at.contains(&old.share()) && step.highest == progress(old);
-                ensure(step.was_paused || !must_pause, "a pause was left out")?;
+                ensure(step.was_paused || !must_pause, "a pause was skipped")?;
                 let ships = progress(old) == old.plan.steps.len();
                 self.counts.shipped += u64::from(ships);
                 Ok(())
@@ -239,8 +243,10 @@ impl RolloutLedger {
         }
     }
 
-    /// Checks that the leaders have not judged more calls or more time than the step has had. And
-    /// that no step passes in silence, and no release ships while its last reported calls fail.
+    /// Checks that the analysis covers no more requests or time than the step actually had.
+    ///
+    /// Also checks that no step passes without data, and that no release ships after its failures
+    /// were reported.
     fn check_analyzed(
         &self,
         old: &Rollout,
@@ -251,10 +257,10 @@ impl RolloutLedger {
         let checkpoint = checkpoint.map_err(|error| error.to_string())?;
         ensure(
             checkpoint.step == old.position(),
-            "a move is about another step",
+            "a move refers to the wrong step",
         )?;
         let analyzed_time = u64::from(checkpoint.intervals * old.plan.step_seconds) * 1_000;
-        ensure(analyzed_time <= elapsed, "time was judged twice")?;
+        ensure(analyzed_time <= elapsed, "time was double-counted")?;
         let before = &self.steps[&old.id].requests_before;
         for (canary, service) in old.canaries.iter().zip(&checkpoint.services) {
             let made = |group, of: fn(&RequestCounts) -> u64| {
@@ -264,7 +270,7 @@ impl RolloutLedger {
             let analysis = service.analysis.clone().unwrap_or_default();
             let evaluated = [analysis.canary_requests, analysis.control_requests];
             if request.to == Move::Advance && old.step.is_some() {
-                ensure(evaluated != [0, 0], "a step passed in silence")?;
+                ensure(evaluated != [0, 0], "a step passed without data")?;
                 let has_seen_failures = evaluated[0] > made(&canary.group, |made| made.healthy);
                 let is_bad = has_seen_failures && self.has_healthy_controls(canary);
                 ensure(
@@ -276,14 +282,14 @@ impl RolloutLedger {
             let made = [made(&canary.group), canary.controls.iter().map(made).sum()];
             if evaluated[0] > made[0] || evaluated[1] > made[1] {
                 return Err(format!(
-                    "{evaluated:?} calls were judged, {made:?} were made"
+                    "{evaluated:?} requests were analyzed, but only {made:?} were sent"
                 ));
             }
         }
         Ok(())
     }
 
-    /// Records what an accepted request of the operator has rolled back or retried.
+    /// Tracks which releases an accepted operator request rolled back or retried.
     fn record_request(
         &mut self,
         (before, now): (&Registry, &Registry),
@@ -320,7 +326,8 @@ impl RolloutLedger {
         Ok(())
     }
 
-    /// A standby group stays available as a release to return to, also if it is a canary.
+    /// Marks a canary as rolled back, unless it's a standby group, which remains a valid rollback
+    /// target.
     fn record_rollback(&mut self, before: &Registry, canary: &Canary) {
         let service = before.service(&canary.service);
         let state = service.and_then(|service| service.group_state(&canary.group));
@@ -357,8 +364,8 @@ impl RolloutLedger {
         let (from, to) = (old.map_or(0, progress), progress(new));
         let tries_rollback =
             matches!(command, Command::MoveRollout(asked) if asked.to == Move::TryRollBack);
-        // A shipped release goes back to its last step, and from there to its bake. The trial of a
-        // rollback always goes to the first step.
+        // A shipped release steps back to its last step and then to its bake step. A trial rollback
+        // always goes to the first step.
         let lowest = match old {
             _ if tries_rollback => 1,
             Some(old) if steps_back && old.state == State::Completed => from - 1,
@@ -395,9 +402,9 @@ impl RolloutLedger {
             let has_all = now.canary_weight(canary) == WHOLE;
             ensure(
                 has_all || new.state != State::Completed,
-                "done without all calls",
+                "a rollout completed below 100% of traffic",
             )?;
-            // One entry can replace a rollout with another one of the same canary.
+            // A single entry can replace a rollout with a new one for the same canary.
             let live = now.live_canary(&canary.service);
             let is_continued = live.is_some_and(|live| live.group == canary.group);
             if new.state == State::RolledBack && !is_continued {
@@ -415,7 +422,7 @@ impl RolloutLedger {
             let share = rollout.plan.share(step);
             let mut canaries = rollout.canaries.iter();
             let fits = canaries.all(|canary| now.canary_weight(canary) == share);
-            ensure(fits, "the weights are not those of the step")?;
+            ensure(fits, "the weights don't match the step")?;
         }
         for (service, group) in &self.rolled_back {
             let found = now.service(service);
@@ -427,7 +434,8 @@ impl RolloutLedger {
     }
 }
 
-/// Checks the two promises of the table of moves, by the verdict that the move has stored.
+/// Checks both canary analysis guarantees against the verdict stored with a move: traffic never
+/// shifts to the worse release, and a worse canary isn't held if traffic can be shifted away.
 fn check_guarantees(
     registry: &Registry,
     old: &Rollout,
@@ -446,11 +454,11 @@ fn check_guarantees(
         signals.any(|signal| signal.verdict() == SignalVerdict::Fail && signal.name != "service");
     match request.to {
         Move::StepBack | Move::RollBack | Move::TryRollBack => {
-            ensure(!is_control_worse, "a worse control got calls")
+            ensure(!is_control_worse, "traffic shifted to a worse control")
         }
         Move::Advance | Move::Return => ensure(
             !is_canary_worse || is_control_worse,
-            "a worse canary got calls",
+            "traffic shifted to a worse canary",
         ),
         Move::Hold if !is_control_worse && !old.has_shipped => {
             let can_step_back =
@@ -468,15 +476,15 @@ fn check_guarantees(
     }
 }
 
-/// Whether a documented obstacle keeps the rollout from taking calls away from a worse canary.
+/// Returns whether a documented limitation prevents shifting traffic away from a worse canary.
 fn is_rollback_blocked(
     registry: &Registry,
     rollout: &Rollout,
     checkpoint: &RolloutCheckpoint,
 ) -> bool {
-    // Above the bake, load may be the cause, so the way back begins with a step back.
+    // Past the bake step, load may be the cause, so the rollout steps back before rolling back.
     let is_above_bake = rollout.step > Some(rollout.plan.bake_step());
-    // A rollback to a control that has shrunk is first tried with a step back.
+    // If the control has scaled down, the rollout steps back first to test its capacity.
     let has_shrunk_control = rollout.canaries.iter().any(|canary| {
         let service = registry.service(&canary.service);
         service.is_none_or(|service| service.check_control(canary).is_err())
@@ -488,7 +496,7 @@ fn is_rollback_blocked(
         || (needs_step_back && checkpoint.is_rollback_unsafe)
 }
 
-/// The minimum time of the current step, as `RolloutPlan` documents it.
+/// Returns the current step's minimum duration, as documented on `RolloutPlan`.
 fn planned_seconds(rollout: &Rollout) -> u64 {
     let plan = &rollout.plan;
     let bake = plan.steps.iter().rposition(|share| *share <= WHOLE / 2);

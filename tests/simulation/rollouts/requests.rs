@@ -1,4 +1,5 @@
-//! An operator starts, steers, replaces and rolls back rollouts, and sets rules meanwhile.
+//! A simulated operator that starts, controls, replaces and aborts rollouts, and sets rules while
+//! they run.
 
 use trimtab_registry::command::{
     Change, Command, NewCanary, Rollback, RollbackTarget, ServiceShift, Shift, StartRollout,
@@ -21,7 +22,7 @@ const STEPS: [&[u32]; 4] = [
 ];
 
 impl World {
-    /// Sends the next request to any replica.
+    /// Sends the operator's next request to a random replica.
     pub(crate) fn request_rollout(&mut self) {
         if self.are_rollouts_over {
             return;
@@ -35,7 +36,7 @@ impl World {
         }
     }
 
-    /// After the last failure, the operator only ends pauses.
+    /// Picks a random request. After the fault phase, the operator only resumes paused rollouts.
     fn choose_request(&mut self) -> Option<Command> {
         let service = SERVICES[self.rng.index(SERVICES.len())];
         let (service, group) = release(service, GROUPS[self.rng.index(GROUPS.len())]);

@@ -279,7 +279,11 @@ fn errors_begin_with_the_cause() {
         assert!(reason.starts_with(expected), "{reason}");
     };
     let only_server = ca.issue("cart", VALID, &[ServerAuth]);
-    rejection(&only_server, &[], "the certificate or an intermediate CA lacks clientAuth");
+    rejection(
+        &only_server,
+        &[],
+        "the certificate or an intermediate CA lacks clientAuth",
+    );
 
     for key in [
         "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n",
@@ -299,7 +303,11 @@ fn errors_begin_with_the_cause() {
         )],
     });
     let constrained = team.signed_with(&ca, constrained);
-    rejection(&leaf, &[&constrained], "the certificate violates its CA's name constraints");
+    rejection(
+        &leaf,
+        &[&constrained],
+        "the certificate violates its CA's name constraints",
+    );
     let ended = team.signed_by(&ca, -9 * DAY..-2 * DAY);
     rejection(
         &leaf,

@@ -1,4 +1,4 @@
-//! A client of etcd's v3 API.
+//! A client for etcd's v3 API.
 
 use std::time::Duration;
 
@@ -48,12 +48,12 @@ impl EtcdClient {
         let ttl = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
         let request = LeaseGrantRequest { ttl, id: 0 };
         let granted = self.leases(connection).lease_grant(request).await;
-        let granted = granted.map_err(Error::call("granting a lease"))?;
+        let granted = granted.map_err(Error::call("grant a lease"))?;
         Ok(granted.into_inner().id)
     }
 }
 
-/// Creates a request that stores an instance as JSON. The data is the same as for Trimtab.
+/// Builds a request that stores the same instance data as Trimtab, encoded as JSON.
 fn put(instance: &Instance, lease: i64) -> PutRequest {
     let value = serde_json::json!({
         "group": instance.group,
@@ -69,8 +69,7 @@ fn put(instance: &Instance, lease: i64) -> PutRequest {
     }
 }
 
-/// Returns the first key of a service, and the end of the range, which is exclusive. '0' is the
-/// character after '/'.
+/// Returns the half-open key range for a service. `0` is the next ASCII character after `/`.
 fn key_range(service: &str) -> (String, String) {
     (format!("{service}/"), format!("{service}0"))
 }
@@ -85,7 +84,7 @@ impl Client for EtcdClient {
     ) -> Result<Lease> {
         let lease = self.grant(connection, ttl).await?;
         let response = self.kv(connection).put(put(instance, lease)).await;
-        response.map_err(Error::call("putting a key"))?;
+        response.map_err(Error::call("write a key"))?;
         Ok(Lease {
             instance: instance.clone(),
             id: lease.cast_unsigned(),
@@ -105,10 +104,10 @@ impl Client for EtcdClient {
         };
         let success = instances.iter().map(operation).collect();
         let response = self.kv(connection).txn(TxnRequest { success }).await;
-        response.map(drop).map_err(Error::call("putting many keys"))
+        response.map(drop).map_err(Error::call("write a batch"))
     }
 
-    /// Makes a serializable read: the server reads its local state, like Trimtab.
+    /// Uses a serializable read, which is served from local state like a Trimtab lookup.
     async fn lookup(&self, connection: usize, service: &str) -> Result<LookupResponse> {
         let (key, range_end) = key_range(service);
         let request = RangeRequest {
@@ -117,11 +116,11 @@ impl Client for EtcdClient {
             serializable: true,
         };
         let response = self.kv(connection).range(request).await;
-        let response = response.map_err(Error::call("looking up"))?;
+        let response = response.map_err(Error::call("look up a service"))?;
         Ok(LookupResponse::Instances(response.into_inner().kvs.len()))
     }
 
-    /// A keepalive message of etcd has exactly one lease.
+    /// Sends one message per lease, since etcd can't batch keepalives.
     async fn open_keepalives(
         &self,
         connection: usize,
@@ -132,21 +131,21 @@ impl Client for EtcdClient {
         // etcd opens the response stream only when it responds to the first keepalive.
         let first = LeaseKeepAliveRequest { id: leases[0] };
         let sent = requests.send(first).await;
-        sent.map_err(Error::other("sending a keepalive"))?;
+        sent.map_err(Error::other("send a keepalive"))?;
         let mut client = self.leases(connection);
         let responses = client.lease_keep_alive(ReceiverStream::new(receiver)).await;
         let mut stream = EtcdKeepalives {
             leases,
             requests,
             responses: responses
-                .map_err(Error::call("opening keepalives"))?
+                .map_err(Error::call("open a keepalive stream"))?
                 .into_inner(),
         };
         stream.receive().await?;
         Ok(Box::new(stream))
     }
 
-    /// Puts a key whose value has about the size of a route.
+    /// Writes a value about the size of a route.
     async fn shift(&self, service: &str, weight: u32) -> Result<u64> {
         let weights = serde_json::json!({ "v41": weight, "v42": 10_000 - weight });
         let request = PutRequest {
@@ -155,7 +154,7 @@ impl Client for EtcdClient {
             lease: 0,
         };
         let response = self.kv(0).put(request).await;
-        let response = response.map_err(Error::call("putting a key"))?.into_inner();
+        let response = response.map_err(Error::call("write a key"))?.into_inner();
         Ok(response
             .header
             .map_or(0, |header| header.revision.cast_unsigned()))
@@ -178,20 +177,20 @@ impl Client for EtcdClient {
             request_union: Some(watch_request::RequestUnion::CreateRequest(create)),
         };
         let sent = requests.send(request).await;
-        sent.map_err(Error::other("opening a watch"))?;
+        sent.map_err(Error::other("open a watch"))?;
         let client = WatchClient::new(self.channels.get(connection));
         let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
         let responses = client.watch(ReceiverStream::new(receiver)).await;
         let mut responses = responses
-            .map_err(Error::call("opening a watch"))?
+            .map_err(Error::call("open a watch"))?
             .into_inner();
         let created = responses.message().await;
-        match created.map_err(Error::call("opening a watch"))? {
+        match created.map_err(Error::call("open a watch"))? {
             Some(created) if created.created => Ok(Box::new(EtcdWatcher {
                 _requests: requests,
                 responses,
             })),
-            _ => Err(Error::Other("a watch was not created".to_owned())),
+            _ => Err(Error::Other("etcd did not confirm the watch".to_owned())),
         }
     }
 }
@@ -205,10 +204,10 @@ struct EtcdKeepalives {
 impl EtcdKeepalives {
     async fn receive(&mut self) -> Result<()> {
         let response = self.responses.message().await;
-        match response.map_err(Error::call("receiving a keepalive"))? {
+        match response.map_err(Error::call("read a keepalive response"))? {
             Some(response) if response.ttl > 0 => Ok(()),
             Some(response) => Err(Error::Other(format!("lease {:x} was lost", response.id))),
-            None => Err(Error::Other("a keepalive stream ended".to_owned())),
+            None => Err(Error::Other("keepalive stream closed unexpectedly".to_owned())),
         }
     }
 }
@@ -220,7 +219,7 @@ impl KeepaliveStream for EtcdKeepalives {
         for chunk in leases.chunks(KEEPALIVES_IN_FLIGHT) {
             for &id in chunk {
                 let sent = self.requests.send(LeaseKeepAliveRequest { id }).await;
-                sent.map_err(Error::other("sending a keepalive"))?;
+                sent.map_err(Error::other("send a keepalive"))?;
             }
             for _ in chunk {
                 self.receive().await?;
@@ -241,8 +240,8 @@ impl Watcher for EtcdWatcher {
     async fn next(&mut self) -> Result<u64> {
         loop {
             let response = self.responses.message().await;
-            let response = response.map_err(Error::call("watching"))?;
-            let response = response.ok_or_else(|| Error::Other("a watch ended".to_owned()))?;
+            let response = response.map_err(Error::call("read a watch update"))?;
+            let response = response.ok_or_else(|| Error::Other("watch stream closed unexpectedly".to_owned()))?;
             let keys = response.events.iter().filter_map(|event| event.kv.as_ref());
             if let Some(revision) = keys.map(|key| key.mod_revision).max() {
                 return Ok(revision.cast_unsigned());

@@ -1,4 +1,4 @@
-//! A gRPC server that sends a constant response to each request.
+//! A gRPC server that returns canned responses.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -33,20 +33,20 @@ use crate::fixtures::{Instance, group_name};
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = std::result::Result<T, Status>> + Send>>;
 type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
-/// The state of the null server. All connections share it.
+/// Server state shared by all connections.
 #[derive(Clone, Debug)]
 struct Null {
     /// The encoded view of a service with 2 instances.
     small: Bytes,
     /// The encoded view of a service with 100 instances.
     large: Bytes,
-    /// The current revision. Each shift increases it by 1.
+    /// The current revision, incremented by every shift.
     revision: Arc<watch::Sender<u64>>,
 }
 
 pub(super) async fn serve(address: SocketAddr) -> Result<()> {
     let listener = TcpListener::bind(address).await;
-    let listener = listener.map_err(Error::io(format!("listening on {address}")))?;
+    let listener = listener.map_err(Error::io(format!("listen on {address}")))?;
     let null = Null {
         small: view(2),
         large: view(100),
@@ -57,7 +57,7 @@ pub(super) async fn serve(address: SocketAddr) -> Result<()> {
         .add_service(DiscoveryServer::new(null.clone()))
         .add_service(RoutingServer::new(null))
         .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
-    served.await.map_err(Error::other("the null server"))
+    served.await.map_err(Error::other("run the null server"))
 }
 
 fn view(instances: usize) -> Bytes {
@@ -86,8 +86,7 @@ fn view(instances: usize) -> Bytes {
 }
 
 impl Null {
-    /// Returns the view of a service. It has 100 instances if the name ends with `-x100`, and 2
-    /// instances otherwise.
+    /// Returns a view with 100 instances if the service name ends in `-x100`, and 2 otherwise.
     fn update(&self, service: String, revision: u64) -> ViewUpdate {
         let view = if service.ends_with("-x100") {
             self.large.clone()
@@ -120,7 +119,7 @@ macro_rules! serve {
         impl $service for Null {
             $($methods)*
             $(async fn $name(&self, _request: Request<$request>) -> RpcResult<$response> {
-                Err(Status::unimplemented("the null server does not have this"))
+                Err(Status::unimplemented("not implemented by the null server"))
             })*
         }
     };

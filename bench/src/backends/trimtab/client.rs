@@ -1,4 +1,4 @@
-//! A client of Trimtab's gRPC API. It also works with the null server.
+//! A client for Trimtab's gRPC API, also used with the null server.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ pub(in crate::backends) fn wire_instance(instance: &Instance) -> WireInstance {
     }
 }
 
-/// Instances with different metadata cannot share a request.
+/// Builds one request per instance, since instances with different metadata can't share one.
 fn register_requests(instances: &[Instance], ttl: Duration) -> Vec<RegisterRequest> {
     let instances = instances.iter();
     instances
@@ -85,7 +85,7 @@ fn check_all_registered(response: &RegisterBatchResponse) -> Result<()> {
     if results.all(|result| is_registered(&result.result)) {
         Ok(())
     } else {
-        Err(Error::Other("an instance of many was refused".to_owned()))
+        Err(Error::Other("an instance in the batch was rejected".to_owned()))
     }
 }
 
@@ -110,7 +110,7 @@ impl Client for TrimtabClient {
         Ok(Lease {
             instance: instance.clone(),
             id: response
-                .map_err(Error::call("registering"))?
+                .map_err(Error::call("register an instance"))?
                 .into_inner()
                 .lease,
         })
@@ -129,7 +129,7 @@ impl Client for TrimtabClient {
             .await;
         check_all_registered(
             &response
-                .map_err(Error::call("registering many"))?
+                .map_err(Error::call("register a batch"))?
                 .into_inner(),
         )
     }
@@ -140,7 +140,7 @@ impl Client for TrimtabClient {
             ..DeregisterRequest::default()
         };
         let response = self.registration(connection).deregister(request).await;
-        response.map(drop).map_err(Error::call("deregistering"))
+        response.map(drop).map_err(Error::call("deregister an instance"))
     }
 
     async fn lookup(&self, connection: usize, service: &str) -> Result<LookupResponse> {
@@ -149,12 +149,12 @@ impl Client for TrimtabClient {
             ..ResolveRequest::default()
         };
         let response = self.discovery(connection).resolve(request).await;
-        let response = response.map_err(Error::call("looking up"))?.into_inner();
+        let response = response.map_err(Error::call("look up a service"))?.into_inner();
         match response.result {
             Some(resolve_response::Result::View(update)) => {
                 Ok(LookupResponse::EncodedView(update.view))
             }
-            _ => Err(Error::Other(format!("a lookup of {service} had no view"))),
+            _ => Err(Error::Other(format!("lookup of {service} returned no view"))),
         }
     }
 
@@ -177,7 +177,7 @@ impl Client for TrimtabClient {
             messages,
             requests,
             responses: responses
-                .map_err(Error::call("opening keepalives"))?
+                .map_err(Error::call("open a keepalive stream"))?
                 .into_inner(),
         }))
     }
@@ -203,7 +203,7 @@ impl Client for TrimtabClient {
             .shift(request)
             .await;
         Ok(response
-            .map_err(Error::call("shifting"))?
+            .map_err(Error::call("shift traffic"))?
             .into_inner()
             .revision)
     }
@@ -223,17 +223,17 @@ impl Client for TrimtabClient {
             revision,
         };
         let acks = RoutingClient::new(self.channels.get(0)).acks(request).await;
-        let mut acks = acks.map_err(Error::call("waiting for acks"))?.into_inner();
+        let mut acks = acks.map_err(Error::call("wait for acks"))?.into_inner();
         while let Some(response) = acks
             .message()
             .await
-            .map_err(Error::call("waiting for acks"))?
+            .map_err(Error::call("wait for acks"))?
         {
             if response.complete {
                 return Ok(());
             }
         }
-        Err(Error::Other("the stream of acks ended early".to_owned()))
+        Err(Error::Other("ack stream closed before all callers acked".to_owned()))
     }
 }
 
@@ -248,14 +248,14 @@ impl KeepaliveStream for TrimtabKeepalives {
     async fn renew_all(&mut self) -> Result<()> {
         for message in &self.messages {
             let sent = self.requests.send(message.clone()).await;
-            sent.map_err(Error::other("sending keepalives"))?;
+            sent.map_err(Error::other("send keepalives"))?;
         }
         for _ in &self.messages {
             let response = self.responses.message().await;
-            match response.map_err(Error::call("receiving keepalives"))? {
+            match response.map_err(Error::call("read a keepalive response"))? {
                 Some(response) if response.lost.is_empty() => {}
                 Some(_) => return Err(Error::Other("a lease was lost".to_owned())),
-                None => return Err(Error::Other("a keepalive stream ended".to_owned())),
+                None => return Err(Error::Other("keepalive stream closed unexpectedly".to_owned())),
             }
         }
         Ok(())

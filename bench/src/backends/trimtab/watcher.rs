@@ -1,7 +1,7 @@
-//! A caller that watches a service in Trimtab, and sends acks when the client crate would.
+//! A lightweight Trimtab watcher that acks on the same schedule as the client crate.
 //!
-//! It decodes the revision of an update, but not its instances. The watchers of etcd do not parse
-//! their values either. In production, this work runs on the machines of the callers.
+//! It decodes each update's revision but not its instances, since that work would run on callers'
+//! machines in production. The etcd watchers don't parse their values either.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -73,7 +73,7 @@ pub(super) async fn open(
     send(&requests, RequestKind::Hello(hello)).await?;
     send(&requests, RequestKind::Subscribe(subscribe)).await?;
     let mut client = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    client.ready().await.map_err(Error::other("connecting"))?;
+    client.ready().await.map_err(Error::other("connect"))?;
     let request = Request::new(ReceiverStream::new(receiver));
     let path = PathAndQuery::from_static("/trimtab.v1.Discovery/Watch");
     let responses = client.streaming(request, path, ProstCodec::default()).await;
@@ -81,7 +81,7 @@ pub(super) async fn open(
         service: service.to_owned(),
         requests,
         responses: responses
-            .map_err(Error::call("opening a watch"))?
+            .map_err(Error::call("open a watch"))?
             .into_inner(),
         unacked: None,
         ack_at: Box::pin(sleep(Duration::ZERO)),
@@ -92,7 +92,7 @@ pub(super) async fn open(
 
 async fn send(requests: &mpsc::Sender<WatchRequest>, ask: RequestKind) -> Result<()> {
     let sent = requests.send(WatchRequest { kind: Some(ask) }).await;
-    sent.map_err(Error::other("sending on a watch"))
+    sent.map_err(Error::other("send a watch request"))
 }
 
 impl TrimtabWatcher {
@@ -117,8 +117,8 @@ impl Watcher for TrimtabWatcher {
                     continue;
                 }
             };
-            let response = response.map_err(Error::call("watching"))?;
-            let response = response.ok_or_else(|| Error::Other("a watch ended".to_owned()))?;
+            let response = response.map_err(Error::call("read a watch update"))?;
+            let response = response.ok_or_else(|| Error::Other("watch stream closed unexpectedly".to_owned()))?;
             if let Some(update) = response.view {
                 break (update.revision, 0);
             } else if let Some(delta) = response.delta {

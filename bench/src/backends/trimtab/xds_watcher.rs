@@ -23,9 +23,10 @@ struct XdsWatcher {
     responses: Streaming<DiscoveryResponse>,
 }
 
-/// Opens a stream for a service whose first two groups have weight. Waits for its endpoints.
+/// Subscribes to a service and waits for its endpoints. Its first two groups must have weight.
 ///
-/// [`Watcher::next`] waits for the next route. It returns 0, because xDS has no revisions.
+/// [`Watcher::next`] waits for the next route update and always returns 0, because xDS has no
+/// revisions.
 pub(crate) async fn open(channel: Channel, id: String, service: &str) -> Result<Box<dyn Watcher>> {
     let (requests, receiver) = mpsc::channel(2);
     let node = Node {
@@ -43,7 +44,7 @@ pub(crate) async fn open(channel: Channel, id: String, service: &str) -> Result<
     send(&requests, first).await?;
     let mut client = AggregatedDiscoveryServiceClient::new(channel);
     let responses = client.stream_aggregated_resources(ReceiverStream::new(receiver));
-    let responses = responses.await.map_err(Error::call("opening xDS"))?;
+    let responses = responses.await.map_err(Error::call("open an xDS stream"))?;
     let mut watcher = XdsWatcher {
         service: service.to_owned(),
         requests,
@@ -71,16 +72,16 @@ fn request(service: &str, kind: &str) -> DiscoveryRequest {
 
 async fn send(requests: &mpsc::Sender<DiscoveryRequest>, request: DiscoveryRequest) -> Result<()> {
     let sent = requests.send(request).await;
-    sent.map_err(Error::other("sending an xDS request"))
+    sent.map_err(Error::other("send an xDS request"))
 }
 
 impl XdsWatcher {
-    /// Acknowledges responses until one has resources of this type.
+    /// Acks responses until a non-empty one of type `kind` arrives.
     async fn receive(&mut self, kind: &str) -> Result<()> {
         loop {
             let response = self.responses.message().await;
-            let response = response.map_err(Error::call("receiving xDS"))?;
-            let response = response.ok_or_else(|| Error::Other("xDS ended".to_owned()))?;
+            let response = response.map_err(Error::call("read an xDS response"))?;
+            let response = response.ok_or_else(|| Error::Other("xDS stream closed unexpectedly".to_owned()))?;
             let ack = DiscoveryRequest {
                 version_info: response.version_info,
                 response_nonce: response.nonce,

@@ -1,4 +1,4 @@
-//! Endpoints without sockets, and a picker for them.
+//! A picker over fake endpoints that need no sockets.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,15 +21,15 @@ use trimtab_proto::v1 as wire;
 
 const SERVICE: &str = "bench";
 
-/// The latency of all endpoints.
+/// The simulated latency of every endpoint.
 const LATENCY: Duration = Duration::from_micros(500);
 
-/// The picker of a service. It is in an `ArcSwap`, as in the client.
+/// A service's picker, wrapped in an `ArcSwap` as it is in the client.
 pub(crate) struct Endpoints {
     picker: ArcSwap<Picker<Arc<Endpoint<FakeConnection>>>>,
 }
 
-/// A connection without a socket. It is always connected.
+/// A stub connection that always reports itself as connected.
 #[derive(Debug)]
 struct FakeConnection {
     address: Arc<str>,
@@ -37,8 +37,8 @@ struct FakeConnection {
 }
 
 impl Endpoints {
-    /// Creates endpoints in two groups. The second group is a canary with 10 % of the endpoints and
-    /// 1 % of the calls.
+    /// Creates `count` endpoints in two groups, where the canary has 10% of the endpoints and 1% of
+    /// the traffic.
     pub(crate) fn new(count: usize, rules: Vec<wire::Rule>) -> Result<Self, Error> {
         let mut view = canary(count);
         view.route.get_or_insert_default().rules = rules;
@@ -66,8 +66,8 @@ impl Endpoints {
         })
     }
 
-    /// Picks an endpoint for a call, after the rules were tried for `request`. Returns a pointer to
-    /// the endpoint, or null if no endpoint is available.
+    /// Evaluates the rules against `request` and picks an endpoint. Returns a pointer to it, or
+    /// null if none is available.
     pub(crate) fn pick(&self, request: Option<&Parts>) -> *const u8 {
         let (picker, now) = (self.picker.load(), Instant::now());
         let (picker, _) = picker.for_request(request);

@@ -1,5 +1,4 @@
-//! Measures the CPU time of a caller for an HTTP/1.1 call. The server and the registry run on a
-//! different thread.
+//! Measures client CPU per HTTP/1.1 request, with the server and registry on another thread.
 
 use std::net::Ipv4Addr;
 
@@ -17,9 +16,9 @@ use super::requests::{REQUESTS, runtime};
 use super::{median, thread_cpu};
 use crate::error::{Error, Result};
 
-/// Two clients of the same server: that of reqwest, and that of the client crate.
+/// A plain reqwest client and a Trimtab client for the same server.
 pub(super) struct HttpRequests {
-    /// Runs on the current thread only, so that [`thread_cpu`] measures all work of the clients.
+    /// Single-threaded, so that [`thread_cpu`] captures all client work.
     runtime: Runtime,
     callers: [Caller; 2],
     _registry: FakeRegistry,
@@ -41,22 +40,22 @@ struct Price {
 }
 
 impl HttpRequests {
-    /// Starts the server and the registry on a thread. The thread ends with the process.
+    /// Starts the server and registry on a background thread that runs until the process exits.
     pub(super) fn start() -> Result<Self> {
         let server = runtime()?;
         let listener = server
             .block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
-            .map_err(Error::io("listening"))?;
-        let address = listener.local_addr().map_err(Error::io("listening"))?;
+            .map_err(Error::io("bind a listener"))?;
+        let address = listener.local_addr().map_err(Error::io("bind a listener"))?;
 
         let registry = server
             .block_on(FakeRegistry::start())
-            .map_err(Error::other("starting a registry"))?;
+            .map_err(Error::other("start a registry"))?;
         let mut service = FakeService::new("prices").weight("v1", 10_000);
         service.insert_instance(FakeInstance::new("i1", "v1", address.to_string()));
         registry
             .publish(service)
-            .map_err(Error::other("publishing a service"))?;
+            .map_err(Error::other("publish a service"))?;
 
         let price = async || {
             Json(Price {
@@ -71,14 +70,14 @@ impl HttpRequests {
             client: reqwest::Client::builder()
                 .no_proxy()
                 .build()
-                .map_err(Error::other("building a client of reqwest"))?,
+                .map_err(Error::other("build a reqwest client"))?,
             url: format!("http://{address}/items/7"),
         };
 
         let runtime = runtime()?;
         let balanced = runtime
             .block_on(async { Client::new(&registry.endpoint())?.http().build_reqwest() })
-            .map_err(Error::other("connecting a caller"))?;
+            .map_err(Error::other("connect a caller"))?;
 
         Ok(Self {
             runtime,
@@ -87,8 +86,10 @@ impl HttpRequests {
         })
     }
 
-    /// Returns the CPU time of a call with reqwest and with the crate, in nanoseconds. Each is the
-    /// median of `rounds` measurements. They alternate, so other work on the machine affects both.
+    /// Returns the median CPU time per request for reqwest and Trimtab over `rounds` samples, in
+    /// nanoseconds.
+    ///
+    /// Samples are interleaved so that background noise affects both clients equally.
     pub(super) fn compare(&self, in_flight: u64, rounds: usize) -> Result<[f64; 2]> {
         let mut times: [Vec<f64>; 2] = Default::default();
         for _ in 0..rounds {
@@ -101,7 +102,8 @@ impl HttpRequests {
 }
 
 impl Caller {
-    /// Makes [`REQUESTS`] calls. Returns the average CPU time of this thread for one, in nanoseconds.
+    /// Sends up to [`REQUESTS`] requests and returns the mean thread CPU time per request, in
+    /// nanoseconds.
     async fn measure(&self, in_flight: u64) -> Result<f64> {
         let requests_per_task = REQUESTS / in_flight;
         let started_at = thread_cpu();
@@ -117,7 +119,7 @@ impl Caller {
             });
         }
         while let Some(ended) = tasks.join_next().await {
-            ended.map_err(Error::other("a caller"))??;
+            ended.map_err(Error::other("join a caller task"))??;
         }
 
         Ok((thread_cpu() - started_at).as_nanos() as f64 / (requests_per_task * in_flight) as f64)
@@ -127,16 +129,16 @@ impl Caller {
         let response = match self {
             Caller::Reqwest { client, url } => {
                 let request = client.get(url);
-                request.send().await.map_err(Error::other("calling"))?
+                request.send().await.map_err(Error::other("send a request"))?
             }
             Caller::Trimtab(client) => {
                 let request = client.get("http://prices.trimtab/items/7");
-                request.send().await.map_err(Error::other("calling"))?
+                request.send().await.map_err(Error::other("send a request"))?
             }
         };
         response
             .json()
             .await
-            .map_err(Error::other("reading a price"))
+            .map_err(Error::other("read a response"))
     }
 }

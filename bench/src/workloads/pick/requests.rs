@@ -1,5 +1,4 @@
-//! Measures the CPU time of a caller for a call. The server and the registry run on a different
-//! thread.
+//! Measures client CPU per gRPC request, with the server and registry on another thread.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -21,12 +20,12 @@ use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
 use super::{median, thread_cpu};
 use crate::error::{Error, Result};
 
-/// Number of calls in a measurement. Measurements of the channel and of the balancer alternate.
+/// Requests per sample, before rounding down to a multiple of the concurrency.
 pub(super) const REQUESTS: u64 = 500;
 
 /// Three clients of the same server: a tonic channel, a balancer, and a balancer during a rollout.
 pub(super) struct Requests {
-    /// Runs on the current thread only, so that [`thread_cpu`] measures all work of the clients.
+    /// Single-threaded, so that [`thread_cpu`] captures all client work.
     runtime: Runtime,
     channel: CatalogClient<Channel>,
     balancers: [CatalogClient<Balancer>; 2],
@@ -50,16 +49,16 @@ impl Catalog for Item {
 }
 
 impl Requests {
-    /// Starts the server and the registry on a thread. The thread ends with the process.
+    /// Starts the server and registry on a background thread that runs until the process exits.
     pub(super) fn start() -> Result<Self> {
         let runtime = runtime()?;
         let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)));
-        let listener = listener.map_err(Error::io("listening"))?;
-        let address = listener.local_addr().map_err(Error::io("listening"))?;
-        let listener = listener.into_std().map_err(Error::io("listening"))?;
+        let listener = listener.map_err(Error::io("bind a listener"))?;
+        let address = listener.local_addr().map_err(Error::io("bind a listener"))?;
+        let listener = listener.into_std().map_err(Error::io("bind a listener"))?;
         let server = self::runtime()?;
         let registry = server.block_on(FakeRegistry::start());
-        let registry = registry.map_err(Error::other("starting a registry"))?;
+        let registry = registry.map_err(Error::other("start a registry"))?;
         std::thread::spawn(move || {
             server.block_on(async {
                 let incoming = TcpIncoming::from(TcpListener::from_std(listener)?);
@@ -78,8 +77,9 @@ impl Requests {
         })
     }
 
-    /// Returns the CPU time of a call of each client, in nanoseconds. Each is the median of
-    /// `rounds` measurements. The measurements alternate, so other work on the machine affects all.
+    /// Returns each client's median CPU time per request over `rounds` samples, in nanoseconds.
+    ///
+    /// Samples are interleaved so that background noise affects all clients equally.
     pub(super) fn compare(&self, in_flight: u64, rounds: usize) -> Result<[f64; 3]> {
         let mut times: [Vec<f64>; 3] = Default::default();
         for _ in 0..rounds {
@@ -94,14 +94,14 @@ impl Requests {
 
 pub(super) fn runtime() -> Result<Runtime> {
     let runtime = Builder::new_current_thread().enable_all().build();
-    runtime.map_err(Error::io("starting a runtime"))
+    runtime.map_err(Error::io("start a runtime"))
 }
 
 async fn connect(
     address: SocketAddr,
     registry: &FakeRegistry,
 ) -> Result<(CatalogClient<Channel>, [CatalogClient<Balancer>; 2])> {
-    let failed = "connecting a caller";
+    let failed = "connect a caller";
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(Error::other(failed))?;
     let channel = endpoint.tcp_nodelay(true).connect().await;
@@ -125,7 +125,7 @@ async fn connect(
     };
     let balancers = [
         balancer("catalog", &["v1"]).await?,
-        balancer("judged", &["v1", "v2"]).await?,
+        balancer("analyzed", &["v1", "v2"]).await?,
     ];
     Ok((
         CatalogClient::new(channel.map_err(Error::other(failed))?),
@@ -133,7 +133,8 @@ async fn connect(
     ))
 }
 
-/// Makes [`REQUESTS`] calls. Returns the average CPU time of this thread for a call, in nanoseconds.
+/// Sends up to [`REQUESTS`] requests and returns the mean thread CPU time per request, in
+/// nanoseconds.
 async fn call<C>(client: &CatalogClient<C>, in_flight: u64) -> Result<f64>
 where
     C: GrpcService<Body> + Clone + Send + 'static,
@@ -149,13 +150,13 @@ where
         callers.spawn(async move {
             for item_id in 0..REQUESTS / in_flight {
                 let item = client.get_item(GetItemRequest { item_id }).await;
-                item.map_err(Error::call("calling"))?;
+                item.map_err(Error::call("send a request"))?;
             }
             Ok::<_, Error>(())
         });
     }
     while let Some(ended) = callers.join_next().await {
-        ended.map_err(Error::other("a caller"))??;
+        ended.map_err(Error::other("join a caller task"))??;
     }
     let requests = REQUESTS / in_flight * in_flight;
     Ok((thread_cpu() - started_at).as_nanos() as f64 / requests as f64)

@@ -1,10 +1,10 @@
-//! The most rules that a route can have, and a request for which all of them are tried.
+//! The worst case for rule matching: the maximum number of rules and a request that matches none.
 
 use http::{Request, request};
 use trimtab_proto::v1::Rule;
 use trimtab_proto::v1::rule::Condition;
 
-/// Eight rules for headers, four for cookies and four for paths.
+/// Returns eight header rules, four cookie rules and four path rules.
 pub(super) fn sixteen() -> Vec<Rule> {
     let conditions = (0..4).flat_map(|number| {
         [
@@ -18,7 +18,7 @@ pub(super) fn sixteen() -> Vec<Rule> {
     rules.collect()
 }
 
-/// It has a header and a cookie that rules name, with other values.
+/// Returns a request whose header and cookie match the rules by name but not by value.
 pub(super) fn unmatched_request() -> Result<request::Parts, http::Error> {
     let request = Request::post("/shop.v9.Catalog/GetItem")
         .header("content-type", "application/grpc")

@@ -1,4 +1,4 @@
-//! Callers that report calls each second, without making them. Each service has one on each
+//! Fake callers that send a synthetic load report every second. Each service has one caller per
 //! replica.
 
 use std::time::Duration;
@@ -21,10 +21,10 @@ use crate::counting_channel::Channels;
 use crate::error::{Error, Result};
 
 const SERVICES_PER_CALLER: usize = 20;
-/// The calls to a group in each report. They take 1 to 100 ms, and one of them fails.
+/// Requests per group in each report, with latencies of 1 to 100 ms and one error.
 const REQUESTS: u64 = 100;
 
-/// Starts callers of all services on each replica. A task ends only with an error.
+/// Starts callers for every service on every replica. The returned tasks only exit on error.
 pub(super) async fn start(channels: &Channels, all: &[Service]) -> Result<JoinSet<Result<()>>> {
     let mut tasks = JoinSet::new();
     for (number, services) in all.chunks(SERVICES_PER_CALLER).enumerate() {
@@ -39,7 +39,7 @@ pub(super) async fn start(channels: &Channels, all: &[Service]) -> Result<JoinSe
     Ok(tasks)
 }
 
-/// Adds the tasks of one caller of at most 20 services.
+/// Spawns the tasks for one caller, which may watch at most 20 services.
 pub(super) async fn start_one(
     tasks: &mut JoinSet<Result<()>>,
     channel: Channel,
@@ -61,7 +61,7 @@ pub(super) async fn start_one(
         .await;
     tasks.spawn(read(
         responses
-            .map_err(Error::call("opening a watch"))?
+            .map_err(Error::call("open a watch"))?
             .into_inner(),
     ));
     tasks.spawn(report(sender, services));
@@ -71,8 +71,8 @@ pub(super) async fn start_one(
 async fn read(mut responses: Streaming<WatchResponse>) -> Result<()> {
     loop {
         let response = responses.message().await;
-        if response.map_err(Error::call("watching"))?.is_none() {
-            return Err(Error::Other("a watch ended".to_owned()));
+        if response.map_err(Error::call("read a watch update"))?.is_none() {
+            return Err(Error::Other("watch stream closed unexpectedly".to_owned()));
         }
     }
 }
@@ -86,7 +86,7 @@ async fn report(sender: Sender<WatchRequest>, services: Vec<Service>) -> Result<
         ticks.tick().await;
         let mut reports = LoadReports::default();
         for group in services.iter().flat_map(|service| &service.groups) {
-            // Each instance fails in turn, so that the replicas have totals for all of them.
+            // Rotate the failing instance so that replicas track totals for all of them.
             let failed = &group[second % group.len()];
             reports.loads.push(GroupLoad {
                 service: failed.service.clone(),
@@ -117,5 +117,5 @@ async fn report(sender: Sender<WatchRequest>, services: Vec<Service>) -> Result<
 
 async fn send(sender: &Sender<WatchRequest>, kind: Kind) -> Result<()> {
     let sent = sender.send(WatchRequest { kind: Some(kind) }).await;
-    sent.map_err(Error::other("sending on a watch"))
+    sent.map_err(Error::other("send a watch request"))
 }

@@ -1,5 +1,6 @@
-//! Each service calls ten others: the CPU time of the leader, against the same reports from callers
-//! that name no service.
+//! Measures the leader CPU that dependency tracking adds when each service calls ten others.
+//!
+//! The baseline sends the same load reports from callers that don't identify their own service.
 
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -12,10 +13,10 @@ use crate::fixtures::group_name;
 use crate::workloads::Trial;
 use crate::workloads::register::CONNECTIONS;
 
-pub(crate) const ADDED_CPU: &str = "leader CPU of the dependencies, % of a core";
+pub(crate) const ADDED_CPU: &str = "added leader CPU (% of a core)";
 const DEPENDENCIES: usize = 10;
 
-/// The streams of one connection are limited.
+/// Enough connections to stay under the per-connection stream limit.
 const CHANNELS: usize = 10 * REPLICAS;
 
 pub(in crate::workloads) async fn run(mut trial: Trial<'_>) -> Result<()> {
@@ -46,16 +47,16 @@ pub(in crate::workloads) async fn run(mut trial: Trial<'_>) -> Result<()> {
         sleep(profile.rollout_duration / 6).await;
         *cpu = leader_cpu(&cluster, profile.rollout_duration / 3).await?;
         if let Some(ended) = tasks.try_join_next() {
-            ended.map_err(Error::other("a caller"))??;
+            ended.map_err(Error::other("join a caller task"))??;
         }
     }
     let case = format!("{} services", services.len());
     trial.record(
         &case,
-        "leader CPU with unnamed callers, % of a core",
+        "leader CPU without dependencies (% of a core)",
         cpu[0],
     );
-    trial.record(&case, "leader CPU with dependencies, % of a core", cpu[1]);
+    trial.record(&case, "leader CPU with dependencies (% of a core)", cpu[1]);
     trial.record(&case, ADDED_CPU, cpu[1] - cpu[0]);
     Ok(())
 }

@@ -57,9 +57,9 @@ fn parse_label(text: &str) -> Result<String, &'static str> {
     let is_label = (1..=63).contains(&text.len())
         && text.bytes().all(is_allowed)
         && text.trim_matches('-') == text;
-    is_label
-        .then(|| text.to_owned())
-        .ok_or("must be 1 to 63 characters from [a-z0-9-], starting and ending with a letter or digit")
+    is_label.then(|| text.to_owned()).ok_or(
+        "must be 1 to 63 characters from [a-z0-9-], starting and ending with a letter or digit",
+    )
 }
 
 pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError> {
@@ -72,7 +72,8 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
             operator_directory.display(),
             ca.display()
         );
-        let hint = "restore the CA, or choose a different directory with --out to set up a new registry";
+        let hint =
+            "restore the CA, or choose a different directory with --out to set up a new registry";
         return Err(CliError::new(ErrorReason::Rejected, message).hint(hint));
     }
     let authority = if is_new_ca {

@@ -31,7 +31,10 @@ pub(super) fn describe(
     if !signals.contains(&"error-rate") {
         return None;
     }
-    let analyzed = format!("Canary analysis would cover {} and restarts", signals.join(", "));
+    let analyzed = format!(
+        "Canary analysis would cover {} and restarts",
+        signals.join(", ")
+    );
 
     let rate = rate(status);
     if rate == 0.0 {

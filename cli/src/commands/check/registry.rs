@@ -75,7 +75,10 @@ fn replicas(status: &StatusResponse) -> Check {
         .iter()
         .filter(|replica| replica.reachable)
         .count();
-    let summary = format!("{reachable} of {} replicas are reachable", status.replicas.len());
+    let summary = format!(
+        "{reachable} of {} replicas are reachable",
+        status.replicas.len()
+    );
 
     if !status.has_quorum || reachable < status.replicas.len() {
         Check::failed(

@@ -107,7 +107,11 @@ pub(super) async fn queries(admin: &AdminClient, service: &str) -> Result<Vec<Ch
     let inspected = match admin.inspect_queries(service).await {
         Err(Error::PermissionDenied(_)) => {
             let advice = "Use a deployer certificate for this service";
-            return Ok(vec![Check::warning(NAME, "skipped (permission denied)", advice)]);
+            return Ok(vec![Check::warning(
+                NAME,
+                "skipped (permission denied)",
+                advice,
+            )]);
         }
         inspected => inspected?,
     };
@@ -162,7 +166,10 @@ pub(super) fn links(status: &DescribeResponse) -> Vec<Check> {
             if is_forbidden {
                 Check::warning(
                     "failover",
-                    format!("the policy for {service} does not allow failover to {}", link.name),
+                    format!(
+                        "the policy for {service} does not allow failover to {}",
+                        link.name
+                    ),
                     format!("To allow it: trimtab policy {service} --fallback standby"),
                 )
             } else {
@@ -221,8 +228,7 @@ fn instances(status: &DescribeResponse) -> Check {
             format!("To see why: trimtab status {service}"),
         )
     } else if weighted().any(|group| group.ready < READY_INSTANCES_RECOMMENDED) {
-        let advice =
-            "Run at least three per release, so that a faulty machine isn't mistaken for a bad \
+        let advice = "Run at least three per release, so that a faulty machine isn't mistaken for a bad \
              release";
         Check::warning("instances", found, advice)
     } else {
@@ -340,11 +346,7 @@ fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
         )
     } else if non_reporting.is_empty() {
         let message = format!("no requests to {service} were reported in the last 10 seconds");
-        Check::warning(
-            "reports",
-            message,
-            "Canary analysis needs traffic",
-        )
+        Check::warning("reports", message, "Canary analysis needs traffic")
     } else if matches!(metrics, Metrics::None) {
         let message = format!(
             "{non_reporting} callers don't send load reports, so a rollout of {service} would \

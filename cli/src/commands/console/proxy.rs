@@ -129,10 +129,7 @@ async fn handle(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
         return response;
     }
     if !proxy.has_token(request.headers()) {
-        let error = CliError::new(
-            ErrorReason::Unauthenticated,
-            "missing or invalid token",
-        );
+        let error = CliError::new(ErrorReason::Unauthenticated, "missing or invalid token");
         return error_response(&error.hint("open the URL printed by `trimtab console`"));
     }
 

@@ -115,7 +115,10 @@ impl Process {
         command.process_group(0);
 
         let mut child = command.spawn().map_err(|error| {
-            CliError::new(ErrorReason::Failed, format!("failed to start {name}: {error}"))
+            CliError::new(
+                ErrorReason::Failed,
+                format!("failed to start {name}: {error}"),
+            )
         })?;
         Ok(Self {
             name: name.to_owned(),
@@ -173,7 +176,12 @@ impl Process {
 impl Processes {
     pub(super) fn new(has_tls: bool) -> Result<Self, CliError> {
         let authority = has_tls.then(Authority::new).transpose();
-        let no_ca = |error| CliError::new(ErrorReason::Failed, format!("failed to generate a CA: {error}"));
+        let no_ca = |error| {
+            CliError::new(
+                ErrorReason::Failed,
+                format!("failed to generate a CA: {error}"),
+            )
+        };
         Ok(Self {
             authority: authority.map_err(no_ca)?,
             directory: tempfile::Builder::new().prefix("trimtab-demo-").tempdir()?,

@@ -97,7 +97,8 @@ impl Scenario<'_> {
     }
 
     async fn ship_good_release(&mut self) -> Result<bool, CliError> {
-        self.screen.headline("1. Rolling out frontend v2, a good release");
+        self.screen
+            .headline("1. Rolling out frontend v2, a good release");
         self.processes
             .start_servers(FRONTEND, "v2", &["--calls", CART])
             .await?;
@@ -158,8 +159,7 @@ impl Scenario<'_> {
     }
 
     async fn kill_leader(&mut self) -> Result<bool, CliError> {
-        self.screen
-            .headline("4. Killing the registry's leader");
+        self.screen.headline("4. Killing the registry's leader");
         let admin = self.admin()?;
         let before = self.requests.snapshot();
         let leader = admin.cluster_status().await?.leader_id;
@@ -176,7 +176,10 @@ impl Scenario<'_> {
         let after = self.requests.snapshot();
         let requests = after.total() - before.total();
         let failed = after.failed() - before.failed();
-        self.screen.log(&format!("Replica {next} took over from replica {leader}, and {failed} of {} requests failed.", format_count(requests)));
+        self.screen.log(&format!(
+            "Replica {next} took over from replica {leader}, and {failed} of {} requests failed.",
+            format_count(requests)
+        ));
         Ok(requests > 0 && failed == 0)
     }
 
@@ -231,8 +234,7 @@ impl Scenario<'_> {
         } else {
             format!("was rolled back: {reason}")
         };
-        self.screen
-            .log(&format!("{group} {end}."));
+        self.screen.log(&format!("{group} {end}."));
         sleep(self.pause).await;
         Ok(rollout)
     }
@@ -262,7 +264,11 @@ impl Report {
             .map(|chapter| {
                 format!(
                     "{} {}\n",
-                    if chapter.passed { "√" } else { "× Expected:" },
+                    if chapter.passed {
+                        "√"
+                    } else {
+                        "× Expected:"
+                    },
                     chapter.claim
                 )
             })
@@ -303,5 +309,6 @@ async fn poll_until<T>(
     let message = format!(
         "timed out after {TIMEOUT:.0?} waiting for {description}; this machine may be overloaded"
     );
-    Err(CliError::new(ErrorReason::Failed, message).hint("retry with less traffic: trimtab demo --requests-per-second 60"))
+    Err(CliError::new(ErrorReason::Failed, message)
+        .hint("retry with less traffic: trimtab demo --requests-per-second 60"))
 }

@@ -79,10 +79,7 @@ pub(super) async fn run_writer(
         };
 
         if last_error != error {
-            warn!(
-                error,
-                "failed to sync with the local registry; retrying"
-            );
+            warn!(error, "failed to sync with the local registry; retrying");
             last_error = error;
         }
         sleep(HEARTBEAT_INTERVAL).await;
@@ -91,7 +88,10 @@ pub(super) async fn run_writer(
 
 fn log_import(service: &str, outcome: &WriteOutcome) {
     match (outcome.instances, outcome.rejection.as_deref()) {
-        (_, Some(reason)) => warn!(service, reason, "local registry rejected imported instances"),
+        (_, Some(reason)) => warn!(
+            service,
+            reason, "local registry rejected imported instances"
+        ),
         (0, None) => warn!(
             service,
             "failover unavailable: the remote region has no ready instances"

@@ -43,7 +43,10 @@ pub(super) async fn check_in_effect(context: &Context, rollout: &Rollout) -> Res
 pub(super) fn check_not_undone(rollout: &Rollout) -> Result<(), CliError> {
     match rollout.state() {
         RolloutState::RolledBack | RolloutState::TakenOver => {
-            let message = format!("the change was applied, but the rollout has since ended: {}", description(rollout));
+            let message = format!(
+                "the change was applied, but the rollout has since ended: {}",
+                description(rollout)
+            );
             Err(CliError::new(ErrorReason::Replaced, message))
         }
         _ => Ok(()),

@@ -171,8 +171,12 @@ fn evidence(rollout: &Rollout) -> String {
     };
     match rollout.evidence_percent {
         // Without any traffic, "0%" would be mistaken for a good result.
-        0 if !has_requests => "unknown: no canary requests have been analyzed in this step".to_owned(),
-        percent => format!("{percent}% of what is needed to confirm a higher error rate and {result}"),
+        0 if !has_requests => {
+            "unknown: no canary requests have been analyzed in this step".to_owned()
+        }
+        percent => {
+            format!("{percent}% of what is needed to confirm a higher error rate and {result}")
+        }
     }
 }
 

@@ -207,8 +207,7 @@ fn check_release(rollout: &Rollout, service: &str, group: Option<&str>) -> Resul
     if canary == group {
         return Ok(());
     }
-    let message =
-        format!("the latest rollout of {service} is for {canary}, not {group}");
+    let message = format!("the latest rollout of {service} is for {canary}, not {group}");
     Err(CliError::new(ErrorReason::Rejected, message).hint(hint))
 }
 

@@ -123,7 +123,9 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
     // If another process already passes the health check, the instance would become ready and send
     // traffic to the wrong process.
     if port == Port::Open && plan.check.probe(plan.check_timeout).await.is_ok() {
-        let reason = "the address is in use by another process that already passes the health check".to_owned();
+        let reason =
+            "the address is in use by another process that already passes the health check"
+                .to_owned();
         plan.log.write(&LogEvent::StartFailed {
             reason: reason.clone(),
         });

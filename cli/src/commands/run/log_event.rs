@@ -157,7 +157,9 @@ impl fmt::Display for LogEvent {
                  the application",
                 humantime::format_rfc3339_seconds(*expires_at)
             ),
-            Self::CertificateRenewed => write!(f, "the application is serving a renewed certificate"),
+            Self::CertificateRenewed => {
+                write!(f, "the application is serving a renewed certificate")
+            }
             Self::Draining { cause, timeout } => {
                 write!(
                     f,
@@ -165,7 +167,9 @@ impl fmt::Display for LogEvent {
                     format_duration(*timeout)
                 )
             }
-            Self::RequestsInFlight { reason } => write!(f, "waiting for in-flight requests: {reason}"),
+            Self::RequestsInFlight { reason } => {
+                write!(f, "waiting for in-flight requests: {reason}")
+            }
             Self::Drained => write!(
                 f,
                 "drained: all callers have acknowledged and all connections are closed"
@@ -188,7 +192,10 @@ impl fmt::Display for LogEvent {
             Self::Exited { exit } => write!(f, "process {exit}"),
             Self::Deregistered => write!(f, "deregistered"),
             Self::DeregistrationFailed { reason } => {
-                write!(f, "failed to deregister, leaving the lease to expire: {reason}")
+                write!(
+                    f,
+                    "failed to deregister, leaving the lease to expire: {reason}"
+                )
             }
         }
     }

@@ -50,7 +50,10 @@ impl Program {
         environment: Vec<(&'static str, String)>,
     ) -> Result<Self, CliError> {
         let Some((name, arguments)) = command.split_first() else {
-            return Err(CliError::new(ErrorReason::Usage, "no application specified"));
+            return Err(CliError::new(
+                ErrorReason::Usage,
+                "no application specified",
+            ));
         };
         Ok(Self {
             path: find(name)?,

@@ -134,7 +134,10 @@ impl SnapshotInfo {
                 self.index
             )],
             ("replica", _) => {
-                vec!["this state was saved without a quorum, so the latest changes may be missing".to_owned()]
+                vec![
+                    "this state was saved without a quorum, so the latest changes may be missing"
+                        .to_owned(),
+                ]
             }
             (_, 0) => Vec::new(),
             (_, unconfirmed) => vec![format!(

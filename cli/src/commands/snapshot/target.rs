@@ -47,7 +47,8 @@ impl Target {
 
     fn stdout() -> Result<Self, CliError> {
         if io::stdout().is_terminal() {
-            let message = "cannot write a binary snapshot to a terminal; specify a file or redirect stdout";
+            let message =
+                "cannot write a binary snapshot to a terminal; specify a file or redirect stdout";
             return Err(CliError::new(ErrorReason::Rejected, message));
         }
         Ok(Self::Stream {

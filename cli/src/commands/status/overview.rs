@@ -80,7 +80,13 @@ impl Listing {
 
     fn table(&self) -> Table {
         let mut table = Table::new(&[
-            "SERVICE", "ROUTE", ">READY", ">REQUESTS", ">ERRORS", ">LATENCY", ">CALLERS",
+            "SERVICE",
+            "ROUTE",
+            ">READY",
+            ">REQUESTS",
+            ">ERRORS",
+            ">LATENCY",
+            ">CALLERS",
         ]);
         for status in &self.overview.services {
             let style = match status.health() {
@@ -222,7 +228,12 @@ mod tests {
 
     #[test]
     fn services_with_alarms_come_first() {
-        let mut down = named("zebra", ServiceHealth::Down, 0, &["all requests are failing"]);
+        let mut down = named(
+            "zebra",
+            ServiceHealth::Down,
+            0,
+            &["all requests are failing"],
+        );
         down.groups[0].is_lost = true;
         let services = vec![
             gone(Duration::from_secs(10_800)),

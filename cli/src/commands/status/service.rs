@@ -201,10 +201,16 @@ fn request_notes(groups: &[&GroupStatus]) -> String {
     });
 
     let notes = [
-        ("requests routed by rule or group name (not in OBSERVED)", direct),
+        (
+            "requests routed by rule or group name (not in OBSERVED)",
+            direct,
+        ),
         ("client errors, such as 4xx or NOT_FOUND", client_errors),
         ("requests that could not reach the group", unreachable),
-        ("~ marks a mean latency estimated from in-flight requests", estimated),
+        (
+            "~ marks a mean latency estimated from in-flight requests",
+            estimated,
+        ),
         ("latency not reported by callers", unknown),
     ];
     notes

@@ -176,11 +176,12 @@ fn check_named_services(services: &[String], args: &EnvoyArgs) -> Result<(), Cli
     let in_timeouts = args.response_timeouts.iter().map(|(service, _)| service);
     for service in in_hosts.chain(in_timeouts).flatten() {
         if !services.contains(service) {
-            let message = format!("--host or --response-timeout refers to {service}, which this Envoy does not \
-                 route to");
-            return Err(
-                CliError::new(ErrorReason::InvalidArgument, message).hint("add it to the list of services")
+            let message = format!(
+                "--host or --response-timeout refers to {service}, which this Envoy does not \
+                 route to"
             );
+            return Err(CliError::new(ErrorReason::InvalidArgument, message)
+                .hint("add it to the list of services"));
         }
     }
     Ok(())
@@ -204,9 +205,8 @@ fn services_by_host<'a>(
             }
         };
         if hosts.insert(host.to_ascii_lowercase(), service).is_some() {
-            return Err(
-                invalid(format!("--host {host} is specified twice")).hint("each hostname can only map to one service")
-            );
+            return Err(invalid(format!("--host {host} is specified twice"))
+                .hint("each hostname can only map to one service"));
         }
     }
     Ok(hosts)

@@ -77,9 +77,10 @@ impl Servers {
         for (host, port) in &self.0 {
             let addresses = lookup_host((host.as_str(), *port)).await.map_err(|error| {
                 let message = format!("failed to resolve {host}: {error}");
-                CliError::new(ErrorReason::Failed, message)
-                    .hint("set --servers to the replicas' IP addresses, or to one DNS name for all \
-                         of them")
+                CliError::new(ErrorReason::Failed, message).hint(
+                    "set --servers to the replicas' IP addresses, or to one DNS name for all \
+                         of them",
+                )
             })?;
             found.extend(addresses);
         }

@@ -191,7 +191,10 @@ mod tests {
             let moved = (0..20_000)
                 .filter(|key| first(&all, *key) != gone && first(&all, *key) != first(&fewer, *key))
                 .count();
-            assert!(moved < 20_000 / 15, "{moved} of 20000 keys moved with {count} endpoints");
+            assert!(
+                moved < 20_000 / 15,
+                "{moved} of 20000 keys moved with {count} endpoints"
+            );
         }
     }
 

@@ -156,7 +156,12 @@ fn assert_golden(name: &str, text: &str) {
         std::fs::write(&path, text).unwrap();
     }
     let golden = std::fs::read_to_string(&path).unwrap();
-    assert_eq!(text, golden, "set TRIMTAB_BLESS=1 to update {}", path.display());
+    assert_eq!(
+        text,
+        golden,
+        "set TRIMTAB_BLESS=1 to update {}",
+        path.display()
+    );
 }
 
 #[test]

@@ -69,10 +69,13 @@ impl InstanceTls {
                 tls.custom_ca = Some((ca, server_name.clone()));
             }
             Some(PeerVerification::Identity(identity)) if tls.credentials.is_none() => {
-                return Err(Error::Invalid(format!(
-                    "cannot verify instances as {identity}, because this client has no \
+                return Err(Error::Invalid(
+                    format!(
+                        "cannot verify instances as {identity}, because this client has no \
                      certificate; set TRIMTAB_TLS"
-                ).into()));
+                    )
+                    .into(),
+                ));
             }
             Some(PeerVerification::Identity(identity)) => tls.identity = Some(Arc::clone(identity)),
         }

@@ -204,7 +204,9 @@ impl RequestWindow<'_> {
 
         Finding {
             message: format!("{found}{when}"),
-            details: vec![format!("The rate isn't significantly below {threshold:.1}% yet")],
+            details: vec![format!(
+                "The rate isn't significantly below {threshold:.1}% yet"
+            )],
             only_release,
             better: better.cloned(),
             suspect,

@@ -33,11 +33,21 @@ impl Registry {
             (Command::SetStatus(request), _) => self.add_leased(&mut hash, &request.lease),
             (Command::SyncInstances(request), _) => {
                 let service = self.service(&request.service);
-                for instance in request.put.iter().filter_map(|put| service?.instance(&put.id)) {
+                for instance in request
+                    .put
+                    .iter()
+                    .filter_map(|put| service?.instance(&put.id))
+                {
                     add_instance(&mut hash, instance);
                 }
             }
-            (_, Outcome::Adjusted { instance: Some(instance), .. }) => add_instance(&mut hash, instance),
+            (
+                _,
+                Outcome::Adjusted {
+                    instance: Some(instance),
+                    ..
+                },
+            ) => add_instance(&mut hash, instance),
             _ => {}
         }
 

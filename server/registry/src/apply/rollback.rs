@@ -416,9 +416,12 @@ fn switch_choices(service: &Service, current: &Route) -> Vec<NextStep> {
     };
 
     let switch = |group: &Group| {
-        NextStep::new(format!("To send all traffic to {}", group.name), Verb::Switch)
-            .service(service.name())
-            .target(&group.name)
+        NextStep::new(
+            format!("To send all traffic to {}", group.name),
+            Verb::Switch,
+        )
+        .service(service.name())
+        .target(&group.name)
     };
 
     let choices = service.groups().filter(is_choice).map(switch);

@@ -302,7 +302,11 @@ pub(crate) fn unique<'a>(
     let mut unique = Vec::with_capacity(count);
     for name in names {
         if !seen.insert(name) {
-            return Err(Invalid::new(field, name, "must not contain duplicate services"));
+            return Err(Invalid::new(
+                field,
+                name,
+                "must not contain duplicate services",
+            ));
         }
         unique.push(name);
     }

@@ -61,7 +61,9 @@ impl Snapshot {
             .map(|change| change.revision)
             .find(|revision| *revision > applied.revision())
         {
-            return fail(format!("the cluster history refers to future revision {newer}"));
+            return fail(format!(
+                "the cluster history refers to future revision {newer}"
+            ));
         }
 
         for rollout in &self.rollouts {

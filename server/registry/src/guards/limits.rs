@@ -32,10 +32,7 @@ pub(crate) fn check_instance_limits(
     let replaced = registered().map(|instance| instance.metadata_bytes());
     if added > remaining && added > remaining + replaced.sum::<usize>() {
         return Err(Rejection::Full {
-            description: format!(
-                "the number of metadata bytes in {}",
-                service.name
-            ),
+            description: format!("the number of metadata bytes in {}", service.name),
             limit: SERVICE_METADATA_BYTES_MAX as u64,
             remedy: "reduce each instance's metadata".to_owned(),
             verb: None,
@@ -77,8 +74,6 @@ fn check_distinct(service: &Service, new: &GroupName) -> Result<(), Rejection> {
         return Ok(());
     };
 
-    let rule = format!(
-        "must not differ only by case from existing group {known}"
-    );
+    let rule = format!("must not differ only by case from existing group {known}");
     Err(Invalid::new("instance.group", new, rule).into())
 }

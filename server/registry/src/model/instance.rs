@@ -83,7 +83,11 @@ impl Capacity {
     pub fn new(capacity: u32) -> Result<Self, Invalid> {
         match u16::try_from(capacity).ok().and_then(NonZeroU16::new) {
             Some(allowed) if capacity <= CAPACITY_MAX => Ok(Self(allowed)),
-            _ => Err(Invalid::new("capacity", capacity, "must be between 1 and 10,000")),
+            _ => Err(Invalid::new(
+                "capacity",
+                capacity,
+                "must be between 1 and 10,000",
+            )),
         }
     }
 

@@ -159,7 +159,10 @@ fn check(pairs: &BTreeMap<String, String>) -> Result<(), Invalid> {
             return invalid(&key, "must have keys of 1 to 64 bytes");
         }
         if !key.chars().chain(value.chars()).all(is_printable) {
-            return invalid(&key.escape_debug(), "must contain only printable characters");
+            return invalid(
+                &key.escape_debug(),
+                "must contain only printable characters",
+            );
         }
         if value.len() > METADATA_VALUE_BYTES_MAX {
             let value = format!("{key}: {} bytes", value.len());

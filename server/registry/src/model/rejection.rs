@@ -64,9 +64,7 @@ pub enum Rejection {
     TooFewReady(Box<TooFewReady>),
 
     /// A new rule targets a group with no ready instances.
-    #[error(
-        "{service} {group} has no ready instances to serve this rule. Start an instance first"
-    )]
+    #[error("{service} {group} has no ready instances to serve this rule. Start an instance first")]
     RuleWithoutInstance {
         /// The service name.
         service: ServiceName,

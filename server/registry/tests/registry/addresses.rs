@@ -257,6 +257,9 @@ fn batch_with_duplicate_ids_is_rejected() {
     for ids in [["a", "a", "b"], ["a", "b", "b"]] {
         let specs = ids.map(|id| shared_address_spec(id, 0));
         let rejected = world.rejected(&register_batch("s", &specs));
-        assert!(rejected.to_string().contains("must be unique"), "{rejected}");
+        assert!(
+            rejected.to_string().contains("must be unique"),
+            "{rejected}"
+        );
     }
 }

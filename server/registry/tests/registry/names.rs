@@ -141,7 +141,9 @@ fn weights() {
     );
     assert!(message(&[]).contains("must list 1 to 100 groups"));
     assert!(message(&[("a", 5_000), ("a", 5_000)]).contains("duplicate groups"));
-    assert!(message(&[("a", 0), ("b", 10_000)]).starts_with("weights[a] must be between 1 and 10,000"));
+    assert!(
+        message(&[("a", 0), ("b", 10_000)]).starts_with("weights[a] must be between 1 and 10,000")
+    );
     assert!(message(&[("a", u32::MAX), ("b", 10_001)]).starts_with("weights[a]"));
 }
 

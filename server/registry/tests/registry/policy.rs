@@ -40,7 +40,11 @@ fn policy_can_change_without_ready_instances() {
     world.apply(&suspect(vec![lease])).unwrap();
     let routed = world.routed(&policy("s", full_policy())).unwrap();
     assert_eq!(routed.effect, Effect::Changed);
-    assert_eq!(routed.warnings.len(), 1, "should warn that no instance is ready");
+    assert_eq!(
+        routed.warnings.len(),
+        1,
+        "should warn that no instance is ready"
+    );
 }
 
 #[test]

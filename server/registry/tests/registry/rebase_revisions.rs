@@ -114,7 +114,9 @@ fn rollback_does_not_restore_a_recreated_group() {
     world.register("s", "v1", "v1-0");
     let rejected = world.rollback().unwrap_err();
     assert!(
-        rejected.to_string().contains("since been rolled back or torn down"),
+        rejected
+            .to_string()
+            .contains("since been rolled back or torn down"),
         "{rejected}"
     );
 }

@@ -312,7 +312,11 @@ fn group_limit_evicts_the_oldest_empty_group() {
     );
 
     let gone = world.rejected(&rollback("s", Undo::Group(None)));
-    assert!(gone.to_string().contains("since been rolled back or torn down"), "{gone}");
+    assert!(
+        gone.to_string()
+            .contains("since been rolled back or torn down"),
+        "{gone}"
+    );
 }
 
 #[test]
@@ -419,7 +423,9 @@ fn reported_route_replaces_the_initial_route_and_its_history() {
     assert_eq!(restored, world.registry);
     let rejected = world.rollback().unwrap_err();
     assert!(
-        rejected.to_string().contains("no earlier route to roll back to"),
+        rejected
+            .to_string()
+            .contains("no earlier route to roll back to"),
         "{rejected}"
     );
 }

@@ -52,9 +52,7 @@ fn revoking_an_identity_removes_its_instances() {
         };
         register_spec("s", spec)
     };
-    world
-        .apply(&register_as("dns:a.corp,b.corp", "a"))
-        .unwrap();
+    world.apply(&register_as("dns:a.corp,b.corp", "a")).unwrap();
     let lease = world.lease("s", "a");
     world.apply(&register_as(CART, "b")).unwrap();
 

@@ -73,7 +73,10 @@ fn repeated_rollback_of_a_group_does_not_advise_a_rollback_of_the_good_release()
     world.shift(canary("v2", 100)).unwrap();
     world.routed(&rollback("s", undo_group("v2"))).unwrap();
     let message = unchanged(&mut world, undo_group("v2"));
-    assert!(message.contains("s v2 already receives no traffic"), "{message}");
+    assert!(
+        message.contains("s v2 already receives no traffic"),
+        "{message}"
+    );
     assert!(!message.contains(": Rollback"), "{message}");
 }
 

@@ -162,9 +162,7 @@ fn first_step_waits_with_a_reason_if_the_control_cannot_take_its_share() {
         .unwrap_err();
     assert_eq!(reason.cause, Cause::ControlTooSmall);
     assert!(
-        reason
-            .message
-            .starts_with("s v1 is not ready for 99%"),
+        reason.message.starts_with("s v1 is not ready for 99%"),
         "{reason:?}"
     );
 
@@ -239,7 +237,10 @@ fn second_start_joins_the_same_group_and_replaces_another_only_if_asked() {
     let joined = world.apply(&start(&[("s", "v2")])).unwrap();
     assert!(matches!(joined, Outcome::Rollout { joined: true, rollout, .. } if rollout == first));
     let rejection = world.rejected(&start(&[("s", "v3")])).to_string();
-    assert!(rejection.contains("another rollout is already in progress"), "{rejection}");
+    assert!(
+        rejection.contains("another rollout is already in progress"),
+        "{rejection}"
+    );
 
     let replacing = |name| StartRollout {
         replace: true,

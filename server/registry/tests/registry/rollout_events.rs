@@ -122,7 +122,10 @@ fn rollback_of_the_last_step_takes_the_rollout_over() {
     let mut world = World::rolling_out();
     world.apply_move(Move::Advance);
     let warnings = describe_notices(&world.step_back().unwrap().warnings);
-    assert!(warnings.contains("is no longer being analyzed"), "{warnings}");
+    assert!(
+        warnings.contains("is no longer being analyzed"),
+        "{warnings}"
+    );
     assert_eq!(world.summary(), "taken over: v1=9900 v2=100");
     world.apply(&abort_v2()).unwrap();
     assert_eq!(world.summary(), "rolled back: v1=10000");
@@ -290,7 +293,10 @@ fn rolling_back_the_control_onto_the_canary_requires_force() {
     world.apply(&start(&[("s", "v2")])).unwrap();
     let undo = || Undo::Group(Some(group("v1")));
     let rejection = world.rejected(&rollback("s", undo())).to_string();
-    assert!(rejection.contains("v2, which is a newer release"), "{rejection}");
+    assert!(
+        rejection.contains("v2, which is a newer release"),
+        "{rejection}"
+    );
     world
         .apply(&rollback_all(&["s"], undo(), forced()))
         .unwrap();
@@ -305,7 +311,11 @@ fn rolling_back_one_service_after_completion_warns_about_the_others() {
     assert!(warnings.contains("Rollback t v2"), "{warnings}");
     world.apply(&abort_v2()).unwrap();
     assert_eq!(world.weights("t"), "v1=10000");
-    assert_eq!(world.rollout().share(), 10_000, "should record the share it reached");
+    assert_eq!(
+        world.rollout().share(),
+        10_000,
+        "should record the share it reached"
+    );
 }
 
 #[test]

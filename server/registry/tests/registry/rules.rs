@@ -191,7 +191,11 @@ fn restored_route_has_no_rule_to_a_group_that_was_rolled_back_or_torn_down() {
         assert_eq!(world.rules(), "v3");
         assert!(world.route_revision("s") > with_both);
         let routed = world.routed(&rollback("s", Undo::Since(with_both)));
-        assert!(routed.unwrap().warnings[0].text.contains("was not restored"));
+        assert!(
+            routed.unwrap().warnings[0]
+                .text
+                .contains("was not restored")
+        );
         assert_eq!(world.rules(), "v3");
         // The only change left to undo is the one that added the v3 rule.
         world.step_back().unwrap();

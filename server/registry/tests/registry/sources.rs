@@ -237,7 +237,11 @@ fn torn_down_group_drains_until_its_last_instance_is_gone() {
     else {
         panic!("{outcome:?}");
     };
-    assert!(warnings[0].text.ends_with("until you delete deployment/v1 in a/shop"));
+    assert!(
+        warnings[0]
+            .text
+            .ends_with("until you delete deployment/v1 in a/shop")
+    );
     assert_eq!(world.status("s", "old"), Some(Status::Draining));
 
     world.sync(vec![ready("v2", "new"), ready("v1", "replacement")]);

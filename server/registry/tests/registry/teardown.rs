@@ -133,7 +133,10 @@ fn removed_service_can_be_registered_again() {
     assert_eq!(world.groups("s"), "v1:RETIRING v2:ACTIVE");
     let rejection = world.rejected(&rollback("s", Undo::Group(None)));
     let message = rejection.to_string();
-    assert!(message.contains("no earlier route to roll back to"), "{message}");
+    assert!(
+        message.contains("no earlier route to roll back to"),
+        "{message}"
+    );
 }
 
 #[test]

@@ -73,10 +73,9 @@ impl MessageFormatter<'_> {
                     });
                 format!("most common: {}", Vec::from_iter(listed).join(", "))
             }
-            Errors::WithEarlierSteps(all) => format!(
-                "including earlier steps: {} requests",
-                fraction(*all)
-            ),
+            Errors::WithEarlierSteps(all) => {
+                format!("including earlier steps: {} requests", fraction(*all))
+            }
             Errors::Unreachable(requests) => format!(
                 "{} couldn't reach any canary instance",
                 pluralize(requests, "request")

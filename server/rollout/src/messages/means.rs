@@ -29,10 +29,7 @@ impl MessageFormatter<'_> {
                 format!("{quantity} passed; {}", self.caveat(caveat))
             }
             Mean::RareMethods(methods) => {
-                format!(
-                    "too few requests to evaluate {}",
-                    truncated_list(methods)
-                )
+                format!("too few requests to evaluate {}", truncated_list(methods))
             }
         }
     }
@@ -49,8 +46,10 @@ impl MessageFormatter<'_> {
             } => {
                 let [own, others] = [*instance_ms, *others_ms].map(millis);
                 join([
-                    format!("instance {instance} averages {own}, compared with {others} for the \
-                         other instances"),
+                    format!(
+                        "instance {instance} averages {own}, compared with {others} for the \
+                         other instances"
+                    ),
                     self.drain(instance),
                 ])
             }

@@ -36,7 +36,9 @@ impl MessageFormatter<'_> {
                 1 => format!("the only request to {name} was excluded from analysis"),
                 _ => format!("all {excluded} requests to {name} were excluded from analysis"),
             },
-            NoData::NoControlRequests => format!("{name} can't be compared with {control}, which received no traffic"),
+            NoData::NoControlRequests => {
+                format!("{name} can't be compared with {control}, which received no traffic")
+            }
             NoData::TooFewInStep { requests, needed } => format!(
                 "{name} has received {} in this step, but needs {needed}",
                 pluralize(requests, "request")
@@ -58,7 +60,9 @@ impl MessageFormatter<'_> {
                 "not enough data: both releases need successful requests in {OBSERVATIONS_MIN} \
                  intervals of this step"
             ),
-            NoData::JustSteppedBack => "waiting for requests from before the step back to complete".into(),
+            NoData::JustSteppedBack => {
+                "waiting for requests from before the step back to complete".into()
+            }
             NoData::BakeInProgress => "evaluated at the end of the bake".into(),
             NoData::NoBaseline { needed } => format!(
                 "there is no baseline, which requires {needed} requests to the control over at \
@@ -71,9 +75,7 @@ impl MessageFormatter<'_> {
                  starts once they have seen enough control responses",
             ),
             NoData::NoInFlightReports => "callers don't report in-flight requests".into(),
-            NoData::NoSizeReports => {
-                "only the client crate and Envoy report response sizes".into()
-            }
+            NoData::NoSizeReports => "only the client crate and Envoy report response sizes".into(),
             NoData::NoLatencyReports => String::from(
                 "callers don't report latency. The estimate from in-flight requests misses small \
                  regressions, and open streams can hide large ones. To measure latency, start \
@@ -86,7 +88,9 @@ impl MessageFormatter<'_> {
             NoData::NoMetrics(side) => match side {
                 None => "instances were started without --metrics".into(),
                 Some(Side::Canary) => format!("{canary} instances were started without --metrics"),
-                Some(Side::Control) => format!("{control} instances were started without --metrics"),
+                Some(Side::Control) => {
+                    format!("{control} instances were started without --metrics")
+                }
             },
             NoData::Scrape(problem) => scrape(problem),
             NoData::UnusableCounts(problem) => {

@@ -51,11 +51,10 @@ fn sentence(rollout: &Rollout, clause: &Clause) -> String {
         Clause::Recovered => format!("the service has been healthy for {settling}"),
         Clause::Trial => {
             "the control has lost capacity, so the rollout returns to its first step to test it \
-             before rolling back".into()
+             before rolling back"
+                .into()
         }
-        Clause::StepBackUndone => {
-            "the step back was undone, and rolling back may be unsafe".into()
-        }
+        Clause::StepBackUndone => "the step back was undone, and rolling back may be unsafe".into(),
         Clause::StepBackDidNotHelp => String::from(
             "stepping back didn't help, so canary traffic isn't the cause. Check whether the \
              canary holds a lock or runs a background job",
@@ -63,14 +62,12 @@ fn sentence(rollout: &Rollout, clause: &Clause) -> String {
         Clause::SteppedBackTooOften(times) => format!(
             "the rollout has stepped back {times} times, so the new release is the likely cause"
         ),
-        Clause::StepBackBlocked(blockers) => format!(
-            "not stepping back because {}",
-            message(rollout, blockers)
-        ),
-        Clause::RollbackBlocked(blockers) => format!(
-            "not rolling back because {}",
-            message(rollout, blockers)
-        ),
+        Clause::StepBackBlocked(blockers) => {
+            format!("not stepping back because {}", message(rollout, blockers))
+        }
+        Clause::RollbackBlocked(blockers) => {
+            format!("not rolling back because {}", message(rollout, blockers))
+        }
         Clause::ControlWasWorse => "the control was worse during an earlier step back".into(),
         Clause::ReportOnly => "--report-only is set".into(),
         Clause::Text(text) => text.clone(),

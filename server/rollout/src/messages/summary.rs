@@ -104,8 +104,7 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
         sentences.push(format!("Ignored: {}", list(&ignored)));
     }
     if !has_metrics {
-        sentences
-            .push("To also compare CPU and memory, start instances with --metrics".to_owned());
+        sentences.push("To also compare CPU and memory, start instances with --metrics".to_owned());
     }
 
     // Several services can produce the same sentence.

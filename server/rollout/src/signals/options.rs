@@ -75,7 +75,8 @@ fn check_ignore(entry: &str) -> Result<(), Invalid> {
 
     find("ignore", entry, name, Signal::has_methods)?;
     if !method::is_valid(ignored) {
-        let rule = "must name a method as it appears in verdicts, such as 'success-rate:GET /items/*'";
+        let rule =
+            "must name a method as it appears in verdicts, such as 'success-rate:GET /items/*'";
         return Err(Invalid::new("ignore", entry, rule));
     }
     if name == RESPONSES && !is_method_or_feature(ignored) {

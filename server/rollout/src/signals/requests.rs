@@ -77,7 +77,12 @@ impl Comparison for Requests {
         };
 
         let requests = context.requests.map(|requests| Some(requests as f64));
-        assessment.metrics = vec![metric("requests in step", MetricUnit::Count, requests, None)];
+        assessment.metrics = vec![metric(
+            "requests in step",
+            MetricUnit::Count,
+            requests,
+            None,
+        )];
         assessment
     }
 

@@ -42,10 +42,7 @@ fn failing_release_is_rolled_back_early() {
             ..with(failing(error_rate), Plan::default())
         };
         let stage = world.run_to_verdict();
-        assert!(
-            stage.starts_with("rolled back"),
-            "{error_rate}: {stage}"
-        );
+        assert!(stage.starts_with("rolled back"), "{error_rate}: {stage}");
         assert!(
             world.seconds <= seconds_max,
             "{error_rate}: {}",
@@ -221,7 +218,9 @@ fn low_traffic_release_ships_with_an_error_rate_bound() {
         ..World::new(Plan::default())
     };
     assert_eq!(world.run_to_verdict(), "completed at 9000");
-    world.assert_message_contains("0 of 150 requests failed, so the true error rate could be as high as 2.0%");
+    world.assert_message_contains(
+        "0 of 150 requests failed, so the true error rate could be as high as 2.0%",
+    );
 }
 
 #[test]

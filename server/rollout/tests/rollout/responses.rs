@@ -484,7 +484,12 @@ fn ignored_feature_must_include_its_kind() {
         .is_ok()
     };
     assert_eq!(
-        ["responses:price", "responses:field price", "responses:compression"].map(is_accepted),
+        [
+            "responses:price",
+            "responses:field price",
+            "responses:compression"
+        ]
+        .map(is_accepted),
         [false, true, true]
     );
 }

@@ -264,7 +264,11 @@ fn shipped_release_returns_to_full_traffic_if_the_control_is_worse() {
             failing(1.0),
             "s v1 has a non-success rate of 100.00%",
         ),
-        (failing(0.2), not_found, "s v1 has a non-success rate of 100.00%"),
+        (
+            failing(0.2),
+            not_found,
+            "s v1 has a non-success rate of 100.00%",
+        ),
         (
             with_latency(100.0),
             with_latency(1_000.0),

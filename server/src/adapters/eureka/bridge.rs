@@ -155,8 +155,9 @@ impl Bridge {
             .try_send((kind, (service.clone(), id.to_owned())))
             .is_err()
         {
-            self.write_error
-                .store(Some(Arc::new("write queue is full because the server is responding too slowly".to_owned())));
+            self.write_error.store(Some(Arc::new(
+                "write queue is full because the server is responding too slowly".to_owned(),
+            )));
         }
     }
 
@@ -264,7 +265,8 @@ impl Bridge {
     /// Fetches the upstream list and imports it, unless it looks incomplete.
     async fn poll(&self, last_accepted: &mut AcceptedList) -> Result<(), BoxError> {
         let body = self.upstream.send(Method::GET, "", String::new()).await?;
-        let body = body.ok_or("GET returned 404 Not Found; check the URL, which usually ends with /eureka")?;
+        let body = body
+            .ok_or("GET returned 404 Not Found; check the URL, which usually ends with /eureka")?;
         let listed = long_work::run(true, || parse_list(&body))?;
 
         // If the list has shrunk by more than half, the upstream server has probably restarted.
@@ -422,9 +424,7 @@ impl Upstream {
 
         match head.status {
             StatusCode::NOT_FOUND => Ok(None),
-            status if !status.is_success() => {
-                Err(format!("{method} returned {status}").into())
-            }
+            status if !status.is_success() => Err(format!("{method} returned {status}").into()),
             _ if body.is_empty() || !head.headers.contains_key(CONTENT_ENCODING) => {
                 Ok(Some(body.into()))
             }

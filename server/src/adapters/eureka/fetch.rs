@@ -225,7 +225,11 @@ impl Feed {
             return Ok(());
         }
 
-        let reject = |reason| Err(Status::unavailable(format!("{reason}; keep the current list and retry")));
+        let reject = |reason| {
+            Err(Status::unavailable(format!(
+                "{reason}; keep the current list and retry"
+            )))
+        };
         if components.cluster.possibly_stale() {
             return reject("this replica has no leader and its list may be stale");
         }
@@ -242,7 +246,9 @@ impl Feed {
         // warmup.
         let may_be_incomplete = is_empty || self.warmup.has_existing_clients();
         if may_be_incomplete && self.warmup.is_active(components) {
-            return reject("this cluster is new and is waiting up to a minute for instances to register");
+            return reject(
+                "this cluster is new and is waiting up to a minute for instances to register",
+            );
         }
 
         let bridge = self.bridge.as_ref();
@@ -341,8 +347,7 @@ impl State {
                 return document(format, "applications", &list::mismatched_delta(version));
             }
             FetchTarget::Application(service) => {
-                let unknown =
-                    || Status::not_found(format!("application {service} not found"));
+                let unknown = || Status::not_found(format!("application {service} not found"));
                 let application = self.list.application(service).ok_or_else(unknown)?;
                 document(format, "application", &application)
             }

@@ -272,7 +272,9 @@ impl Target<'_> {
                 .service(&self.service)
                 .is_some_and(|service| service.instances().any(takes_address))
         {
-            return Err(self.permission_denied("the address belongs to an instance that registered with a certificate"));
+            return Err(self.permission_denied(
+                "the address belongs to an instance that registered with a certificate",
+            ));
         }
         Ok(())
     }

@@ -193,7 +193,10 @@ fn routes(api: Api) -> Router {
 /// On a plaintext port, any web page that an engineer visits could otherwise register instances.
 async fn reject_browser_requests(request: Request) -> Result<Request, HttpError> {
     if request.headers().contains_key(ORIGIN) {
-        return Err(Status::permission_denied("browser requests are not allowed on the Eureka port").into());
+        return Err(Status::permission_denied(
+            "browser requests are not allowed on the Eureka port",
+        )
+        .into());
     }
     Ok(request)
 }

@@ -66,13 +66,17 @@ impl EdgeConfig {
             list(value, SERVICES_MAX)?.iter().map(service).collect()
         })?;
 
-        let rule = format!("must map hostnames (without ports) to services, with at most {ENTRIES_MAX} entries");
+        let rule = format!(
+            "must map hostnames (without ports) to services, with at most {ENTRIES_MAX} entries"
+        );
         let hosts = field(fields, "trimtab.hosts", &rule, |value| {
             map(value, is_name, service)
         })?;
 
-        let rule = format!("must map services to timeouts between 0.001 and 86400 seconds, with at most \
-             {ENTRIES_MAX} entries");
+        let rule = format!(
+            "must map services to timeouts between 0.001 and 86400 seconds, with at most \
+             {ENTRIES_MAX} entries"
+        );
         let timeouts = field(fields, "trimtab.response_timeouts", &rule, |value| {
             map(value, |key| key == "*" || is_name(key), seconds)
         })?;
@@ -82,7 +86,12 @@ impl EdgeConfig {
         };
         let rule = "must be IP:PORT, for example 127.0.0.1:8080";
         let address = |path| field(fields, path, rule, |value| text(value)?.parse().ok());
-        let proxies = field(fields, "trimtab.trusted_proxies", "must be an integer from 0 to 255", count)?;
+        let proxies = field(
+            fields,
+            "trimtab.trusted_proxies",
+            "must be an integer from 0 to 255",
+            count,
+        )?;
 
         let header = field(fields, "trimtab.sticky_header", NAME_RULE, name)?;
         let cookie = field(fields, "trimtab.sticky_cookie", NAME_RULE, name)?;

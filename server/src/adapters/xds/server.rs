@@ -309,7 +309,9 @@ impl Service {
                     .map_ok(move |export| service.count_export(&client, &part_of, &export));
                 Ok(codec::responses(done.take_until(end)))
             }
-            _ => Err(Status::unimplemented("unknown method: this port only serves xDS")),
+            _ => Err(Status::unimplemented(
+                "unknown method: this port only serves xDS",
+            )),
         }
     }
 }

@@ -196,7 +196,11 @@ impl Peer for PeerService {
         while let Some(next) = messages.message().await? {
             match next.part {
                 Some(Part::Chunk(chunk)) => receiver.push(&chunk)?,
-                _ => return Err(Status::invalid_argument("expected a snapshot chunk after the header")),
+                _ => {
+                    return Err(Status::invalid_argument(
+                        "expected a snapshot chunk after the header",
+                    ));
+                }
             }
         }
 

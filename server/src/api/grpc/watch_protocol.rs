@@ -239,8 +239,7 @@ impl WatchStream {
             )));
         }
         if hello.secret == 0 && !hello.observer && self.client.identity().is_some() {
-            let rule =
-                "must be a nonzero random number, so that other clients cannot ack on this \
+            let rule = "must be a nonzero random number, so that other clients cannot ack on this \
                  caller's behalf";
             return Err(from_invalid(Invalid::new("hello.secret", 0, rule)));
         }

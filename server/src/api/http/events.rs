@@ -83,7 +83,11 @@ pub(crate) async fn get(
 ) -> Result<impl IntoResponse, HttpError> {
     let limit = page_size(query.limit, SERVICES_DEFAULT, SERVICES_MAX)?;
     let topic = match (query.service, query.cluster) {
-        (Some(_), true) => return Err(HttpError::invalid("service and cluster are mutually exclusive")),
+        (Some(_), true) => {
+            return Err(HttpError::invalid(
+                "service and cluster are mutually exclusive",
+            ));
+        }
         (Some(name), false) => Topic::Service(ServiceName::parse(&name).map_err(from_invalid)?),
         (None, true) => Topic::Cluster,
         (None, false) => Topic::Overview(Selection {

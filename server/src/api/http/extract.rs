@@ -104,7 +104,8 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
         require_json(&parts)?;
         // Silently ignoring `?dry_run=true` would apply the change for real.
         if parts.uri.query().is_some_and(|query| !query.is_empty()) {
-            let message = "query parameters are not allowed on a change; put options in the JSON body";
+            let message =
+                "query parameters are not allowed on a change; put options in the JSON body";
             return Err(HttpError::invalid(message));
         }
 

@@ -27,9 +27,9 @@ use crate::config::console::ConsoleSettings;
 use crate::monitor::overview::{Column, Selection};
 use crate::net::admission::http_error::HttpError;
 use crate::net::admission::quota::Quota;
+use crate::raft::request::Priority;
 use crate::wall_clock;
 use crate::{convert, long_work};
-use crate::raft::request::Priority;
 
 const WAIT_MS_MAX: u64 = 3_600_000;
 

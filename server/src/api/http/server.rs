@@ -89,9 +89,7 @@ async fn forward(
     request: Request,
 ) -> Result<Response, HttpError> {
     let routes = routes.get().ok_or_else(|| {
-        Status::unavailable(
-            "replica has not joined a cluster yet; check its logs for the cause",
-        )
+        Status::unavailable("replica has not joined a cluster yet; check its logs for the cause")
     })?;
     let Ok(response) = routes.clone().oneshot(request).await;
     Ok(response)

@@ -164,7 +164,11 @@ mod tests {
         let third_party = callers.connect_reporter(text("edge#1"), text("edge"));
         let by_group = RequestsByGroup::from([(group, 2)]);
         callers.replace_in_flight(third_party, by_group);
-        assert_eq!(callers.count(), 1, "a report stream isn't a separate caller");
+        assert_eq!(
+            callers.count(),
+            1,
+            "a report stream isn't a separate caller"
+        );
         let both = [(text("w1"), 3), (text("edge#1"), 2)];
         assert_eq!(requests(Duration::ZERO), both);
         callers.replace_in_flight(third_party, RequestsByGroup::new());

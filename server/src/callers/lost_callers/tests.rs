@@ -45,7 +45,10 @@ fn poll(lost: &mut LostCallers, now: u64, local: PollResult, other: PollResult) 
 fn after(result: PollResult) -> LostCallers {
     let mut lost = LostCallers::new(ReplicaId(1));
     poll(&mut lost, 9, running(1, 1, 1), running(2, 2, 2));
-    assert!(acks(&lost, 9, counts(0, 0)).complete(), "no callers lost yet");
+    assert!(
+        acks(&lost, 9, counts(0, 0)).complete(),
+        "no callers lost yet"
+    );
     poll(&mut lost, 10, running(1, 1, 1), result);
     lost
 }

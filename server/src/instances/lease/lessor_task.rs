@@ -175,10 +175,7 @@ impl LessorTask {
         }
 
         for key in &changes.suspect {
-            self.log_staleness(
-                key,
-                "keepalives missed; proposing to mark lease suspect",
-            );
+            self.log_staleness(key, "keepalives missed; proposing to mark lease suspect");
         }
         for expiry in &changes.expire {
             self.log_staleness(
@@ -252,10 +249,7 @@ pub(super) fn log_applied(events: &[Event]) {
             Event::LeaseRevived { key } => log_lease(key, "lease revived"),
             Event::LeaseEnded { key } => log_lease(key, "lease ended"),
             Event::AddressReused { key } => {
-                log_lease(
-                    key,
-                    "instance address registered by another process",
-                );
+                log_lease(key, "instance address registered by another process");
             }
             Event::InstancesChanged(change) => log_removals(change),
             _ => {}

@@ -133,8 +133,6 @@ fn scope_text(scope: &Scope) -> String {
         Scope::Service => String::new(),
         Scope::Zone(zone) => format!(" in zone {zone}"),
         Scope::Replica(replica) => format!(" last seen on replica {replica}"),
-        Scope::NoKeepaliveInTerm => {
-            " last seen before the leader election".to_owned()
-        }
+        Scope::NoKeepaliveInTerm => " last seen before the leader election".to_owned(),
     }
 }

@@ -47,7 +47,11 @@ fn conflict_alarm(conflict: &AddressConflict) -> Option<Alarm> {
     } else {
         None
     };
-    let or = if action.is_some() { ", or drain it" } else { "" };
+    let or = if action.is_some() {
+        ", or drain it"
+    } else {
+        ""
+    };
     Some(Alarm {
         details: vec![format!("Requests to {id} may reach the wrong process")],
         advice: format!("Stop the instance that isn't listening on that address{or}"),
@@ -95,7 +99,8 @@ fn claim_alarm(claim: &UnprovenClaim) -> Alarm {
 
     Alarm {
         details: vec![
-            "The registry can't verify which one owns the address, possibly because of NAT".to_owned(),
+            "The registry can't verify which one owns the address, possibly because of NAT"
+                .to_owned(),
             "Requests may reach the wrong process".to_owned(),
         ],
         advice,

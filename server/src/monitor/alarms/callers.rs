@@ -50,7 +50,10 @@ pub(super) fn late(
 
     let raised = if callers.lagging.is_empty() {
         let lagging = count.callers.saturating_sub(count.confirmed);
-        let message = format!("{lagging} of {} callers are using an outdated route", count.callers);
+        let message = format!(
+            "{lagging} of {} callers are using an outdated route",
+            count.callers
+        );
         without_names(service, AlarmKind::CallersLagging, message)
     } else {
         let message = format!(
@@ -96,12 +99,17 @@ pub(super) fn rejections(service: &ServiceName, callers: &CallerFacts<'_>) -> Op
     }
 
     let kind = AlarmKind::UpdatesRejected;
-    let message =
-        format!("{} rejected an update and kept the previous configuration", pluralize(rejecting, "caller"));
+    let message = format!(
+        "{} rejected an update and kept the previous configuration",
+        pluralize(rejecting, "caller")
+    );
     Some(match callers.rejection {
         Some(first) => {
             let name = quoted(&format!("{} ({})", first.name, first.kind));
-            alarm(kind, format!("{message}; {name} reported {:?}", first.nack_message))
+            alarm(
+                kind,
+                format!("{message}; {name} reported {:?}", first.nack_message),
+            )
         }
         None => without_names(service, kind, message),
     })

@@ -170,7 +170,11 @@ fn client_alarm(client: &ExpiringCertificate, now: u64) -> Alarm {
         let message = format!(
             "{identity} is being rejected: its certificate {expiry} and the grace period has ended"
         );
-        return build_alarm(AlarmKind::CertificateExpiring, message, "Renew the certificate");
+        return build_alarm(
+            AlarmKind::CertificateExpiring,
+            message,
+            "Renew the certificate",
+        );
     }
 
     if client.ca_expires_first {

@@ -131,9 +131,10 @@ fn audit_log_failing(replica: &ReplicaStatus) -> Option<Alarm> {
     let id = replica.id;
     let problem = &replica.audit_error;
     (!problem.is_empty()).then(|| {
-        let message =
-            format!("replica {id} failed to write its audit log but is still accepting changes: \
-                 {problem}");
+        let message = format!(
+            "replica {id} failed to write its audit log but is still accepting changes: \
+                 {problem}"
+        );
         replica_alarm(ReplicaId(id), AlarmKind::AuditLogFailing, message)
     })
 }
@@ -156,11 +157,13 @@ fn connections_low(replica: &ReplicaStatus) -> Option<Alarm> {
     let open = replica.connections;
     let max = replica.connections_max;
     (open > max - max / CONNECTION_HEADROOM_DIVISOR).then(|| {
-        let message =
-            format!("replica {id} is using {open} of {max} connections and will reject new ones at \
-                 the limit");
+        let message = format!(
+            "replica {id} is using {open} of {max} connections and will reject new ones at \
+                 the limit"
+        );
         Alarm {
-            advice: "Find the clients responsible, or raise the replica's open file limit".to_owned(),
+            advice: "Find the clients responsible, or raise the replica's open file limit"
+                .to_owned(),
             ..replica_alarm(ReplicaId(id), AlarmKind::Overloaded, message)
         }
     })
@@ -280,7 +283,8 @@ mod tests {
             ..healthy(2)
         };
         let found = alarms_with(0, &[healthy(1), leader]);
-        let alarm = "replica 1 is not connected to the leader (replica 2). Check the network between them";
+        let alarm =
+            "replica 1 is not connected to the leader (replica 2). Check the network between them";
         assert_eq!(found, [alarm]);
         let found = alarms_with(0, &[healthy(1), healthy(2)]).concat();
         assert!(found.contains("replica 1 has no leader"), "{found}");
@@ -323,6 +327,10 @@ mod tests {
             connections_max: 48,
             ..with(40)
         };
-        assert_eq!(alarms_with(2, &[few]), [""; 0], "40 of 48 is below the threshold");
+        assert_eq!(
+            alarms_with(2, &[few]),
+            [""; 0],
+            "40 of 48 is below the threshold"
+        );
     }
 }

@@ -30,7 +30,9 @@ pub(in crate::monitor) fn broken(
         _ if !has_ready_instance => {
             format!("{service} cannot fail over because {link} has no ready instances")
         }
-        Some(_) => format!("{service} may be unable to fail over because {link} has stopped syncing"),
+        Some(_) => {
+            format!("{service} may be unable to fail over because {link} has stopped syncing")
+        }
         None => return None,
     };
     let details = status.map(|source| match source.problem.as_str() {
@@ -41,10 +43,9 @@ pub(in crate::monitor) fn broken(
     Some(Alarm {
         group: link.to_string(),
         details: details.into_iter().collect(),
-        advice:
-            "Check that `trimtab link` is running, and review its logs. If you no longer need \
+        advice: "Check that `trimtab link` is running, and review its logs. If you no longer need \
              the link"
-                .to_owned(),
+            .to_owned(),
         action: action(Verb::DenySource, service, link.as_str()),
         ..alarm(AlarmKind::FailoverUnavailable, message)
     })

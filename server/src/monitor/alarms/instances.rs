@@ -76,9 +76,8 @@ pub(super) fn lost_capacity(
 }
 
 pub(super) fn contested_id(id: &InstanceId, registrations: usize) -> Alarm {
-    let message = format!(
-        "instance ID {id} was registered {registrations} times in the last minute"
-    );
+    let message =
+        format!("instance ID {id} was registered {registrations} times in the last minute");
     Alarm {
         advice: "Give each process a unique ID, or check for a crash loop".to_owned(),
         ..alarm(AlarmKind::InstanceConflict, message)

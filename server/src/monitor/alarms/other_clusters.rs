@@ -56,9 +56,8 @@ pub(crate) fn peer_alarm(local_id: ReplicaId, local_cluster_id: u64, peer: &Othe
         address,
         cluster_id,
     } = peer;
-    let message = format!(
-        "replica {local_id} and its peer at {address} belong to different clusters"
-    );
+    let message =
+        format!("replica {local_id} and its peer at {address} belong to different clusters");
     Alarm {
         details: vec![
             format!("Clusters {local_cluster_id:016x} and {cluster_id:016x} serve separate routes"),

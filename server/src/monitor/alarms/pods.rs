@@ -109,9 +109,14 @@ fn bypass(view: &ServiceView) -> Option<Alarm> {
         ))
     })?;
     Some(Alarm {
-        details: vec!["Its traffic bypasses the weights and can reach dark or rolled-back releases".to_owned()],
-        advice: "Point it at the gateway or select a single group. If this is intentional, annotate \
-             it with trimtab/allow-bypass=true".to_owned(),
+        details: vec![
+            "Its traffic bypasses the weights and can reach dark or rolled-back releases"
+                .to_owned(),
+        ],
+        advice:
+            "Point it at the gateway or select a single group. If this is intentional, annotate \
+             it with trimtab/allow-bypass=true"
+                .to_owned(),
         ..alarm(AlarmKind::WeightsBypassed, message)
     })
 }
@@ -141,8 +146,10 @@ fn rolling_updates(view: &ServiceView) -> impl Iterator<Item = Alarm> {
             advice: "To enable analysis, deploy each release as its own group".to_owned(),
             ..alarm(
                 AlarmKind::RollingUpdate,
-                format!("Kubernetes is replacing the Pods in group {group} ({origin}) without canary \
-                     analysis"),
+                format!(
+                    "Kubernetes is replacing the Pods in group {group} ({origin}) without canary \
+                     analysis"
+                ),
             )
         })
 }

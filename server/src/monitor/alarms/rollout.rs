@@ -72,8 +72,10 @@ pub(in crate::monitor) fn alarms(
             "the rollout of {group} cannot advance because {control} has no ready instances"
         );
         alarms.push(Alarm {
-            advice: format!("Start instances of {control}. If {group} is the fix, skip analysis and send it \
-                 all traffic"),
+            advice: format!(
+                "Start instances of {control}. If {group} is the fix, skip analysis and send it \
+                 all traffic"
+            ),
             action: action(Verb::PromoteAll, name, group.as_str()),
             ..alarm(AlarmKind::TooFewInstances, message)
         });

@@ -139,9 +139,8 @@ impl<'a> RouteGap<'a> {
         };
 
         // Another group is ready, so the fallback policy must be what keeps traffic away from it.
-        let message = format!(
-            "{outage}: no ready instances in {missing}, and the policy forbids fallback"
-        );
+        let message =
+            format!("{outage}: no ready instances in {missing}, and the policy forbids fallback");
         self.build_alarm(message, &format!("{start}, or switch groups"), Some(switch))
     }
 
@@ -291,7 +290,8 @@ pub(super) fn failing_rules(view: &ServiceView) -> Vec<Alarm> {
             return None;
         }
 
-        let message = format!("no ready instances in {group}: requests matching rule `{rule}` are failing");
+        let message =
+            format!("no ready instances in {group}: requests matching rule `{rule}` are failing");
         Some(Alarm {
             group: group.to_string(),
             advice: format!("Start instances of {group}, or remove its rules"),
@@ -304,7 +304,8 @@ pub(super) fn failing_rules(view: &ServiceView) -> Vec<Alarm> {
 
 /// Builds the alarm for a service that has callers but no route yet.
 pub(in crate::monitor) fn never_ready(service: &str) -> Alarm {
-    let message = format!("all requests to {service} are failing: no instance has become ready yet");
+    let message =
+        format!("all requests to {service} are failing: no instance has become ready yet");
     Alarm {
         advice: "Check the instances' logs".to_owned(),
         ..alarm(AlarmKind::ServiceDown, message)
@@ -315,7 +316,11 @@ pub(in crate::monitor) fn never_ready(service: &str) -> Alarm {
 fn replaced_group(group: &CoveredGroup<'_>, used: &str, switch: Option<Action>) -> Alarm {
     let name = group.name;
     let message = format!("no ready instances in {name}: its traffic is going to {used}");
-    let or = if switch.is_some() { ", or switch groups" } else { "" };
+    let or = if switch.is_some() {
+        ", or switch groups"
+    } else {
+        ""
+    };
     Alarm {
         group: name.to_string(),
         advice: format!("Start instances of {name}{or}"),

@@ -163,7 +163,8 @@ fn adapt_to_failing_requests(alarms: &mut Vec<Alarm>, view: &ServiceView, groups
 
         let name = &group.name;
         if can_fail_over && group.state() == GroupState::Dark {
-            alarm.advice = format!("Requests to {name} are failing. To fail over to the other region");
+            alarm.advice =
+                format!("Requests to {name} are failing. To fail over to the other region");
             alarm.action = action(Verb::Rollback, &view.service, name);
         } else {
             alarm.advice =

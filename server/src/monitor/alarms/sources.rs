@@ -158,7 +158,9 @@ pub(super) fn guessed_route(view: &ServiceView) -> Option<Alarm> {
     );
     Some(Alarm {
         group: group.to_string(),
-        advice: format!("Several groups appeared together, so switch to the intended one. To confirm {group}"),
+        advice: format!(
+            "Several groups appeared together, so switch to the intended one. To confirm {group}"
+        ),
         action: action(Verb::Switch, &view.service, group.as_str()),
         ..alarm(AlarmKind::RouteUnconfirmed, message)
     })

@@ -58,7 +58,9 @@ fn run(seeds: std::ops::Range<u64>) -> Counts {
                 if !is_advised {
                     let has_own_alarm = alarms.iter().any(|alarm| alarm.service == service);
                     let kind = match fault {
-                        _ if system.has_small_old_release(&service) => "the old release was scaled down",
+                        _ if system.has_small_old_release(&service) => {
+                            "the old release was scaled down"
+                        }
                         Fault::OverloadsDependencies => "the release overloads a dependency",
                         _ if !has_own_alarm => "only its callers have alarms so far",
                         _ => "other",

@@ -98,7 +98,9 @@ fn detail(instance: &Instance, load: &ServiceLoad) -> InstanceDetail {
     let ttl = Duration::from_millis(instance.ttl().as_millis());
     let not_ready = instance.not_ready.as_deref();
     let reason = match not_ready {
-        Some(_) if has_lease && instance.suspect_since().is_some() => "it stopped sending keepalives",
+        Some(_) if has_lease && instance.suspect_since().is_some() => {
+            "it stopped sending keepalives"
+        }
         Some(not_ready) => not_ready.reason.as_str(),
         None if instance.is_torn_down => "its group is being torn down",
         None => "",

@@ -324,7 +324,10 @@ mod tests {
         for begin in [Change::Fired, Change::AlreadyFiring] {
             let mut queue = AlarmQueue::default();
             queue.push(changed(begin, 1_000), true);
-            assert_eq!(texts(&mut queue, 5_000, &[failing("requests fail")]), [""; 0]);
+            assert_eq!(
+                texts(&mut queue, 5_000, &[failing("requests fail")]),
+                [""; 0]
+            );
             let later = [failing("pay is the cause")];
             assert_eq!(
                 texts(&mut queue, 6_000, &later),
@@ -509,7 +512,10 @@ mod tests {
         let mut queue = AlarmQueue::default();
         queue.push(changed(Change::Fired, 1_000), true);
         queue.push(changed(Change::Resolved, 2_000), true);
-        assert_eq!(texts(&mut queue, 6_000, &[]), ["Alarm firing for shop: requests fail"]);
+        assert_eq!(
+            texts(&mut queue, 6_000, &[]),
+            ["Alarm firing for shop: requests fail"]
+        );
         assert_eq!(
             texts(&mut queue, 6_000, &[]),
             ["Alarm resolved for shop (was: requests fail)"]

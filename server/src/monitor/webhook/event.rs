@@ -83,9 +83,7 @@ fn kind_and_phrase(change: &Notification) -> (&'static str, String) {
         ),
         NotificationKind::CanaryDegraded => (
             "rollout.canary_degraded",
-            format!(
-                "found that the canary is degraded but still receives {share}% of traffic"
-            ),
+            format!("found that the canary is degraded but still receives {share}% of traffic"),
         ),
         NotificationKind::RolledBack => (
             "rollout.rolled_back",

@@ -60,7 +60,10 @@ pub(crate) async fn watch_memory(admission: Arc<Admission>) {
                 "memory use is near the limit; rejecting new callers. Give the replica more memory"
             );
         } else if now == MemoryPressure::Normal {
-            info!(used_mib, limit_mib, "memory use is back to normal; accepting new callers");
+            info!(
+                used_mib,
+                limit_mib, "memory use is back to normal; accepting new callers"
+            );
         }
     }
 }

@@ -39,9 +39,13 @@ pub enum AdmissionError {
     RequestQuota,
     #[error("exceeded this replica's limit of {0} subscriptions per identity; try another replica")]
     SubscriptionQuota(usize),
-    #[error("exceeded this replica's limit of {0} leases per identity; close unused keepalive streams")]
+    #[error(
+        "exceeded this replica's limit of {0} leases per identity; close unused keepalive streams"
+    )]
     LeaseQuota(usize),
-    #[error("this replica is near its memory limit and is rejecting new callers; try another replica")]
+    #[error(
+        "this replica is near its memory limit and is rejecting new callers; try another replica"
+    )]
     Overload,
 }
 

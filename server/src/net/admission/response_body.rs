@@ -150,7 +150,12 @@ mod tests {
             let body = Body::new(Full::new(Bytes::from(vec![0; UNSENT_BYTES_MAX + 1])));
             ResponseBody::new(body, Arc::clone(&connection), is_essential)
         };
-        let unread = [(); 2].map(|()| respond(false).frame().now_or_never().expect("frame should be ready"));
+        let unread = [(); 2].map(|()| {
+            respond(false)
+                .frame()
+                .now_or_never()
+                .expect("frame should be ready")
+        });
         pressure.send_replace(MemoryPressure::High);
         let mut paused = respond(false);
         assert!(paused.frame().now_or_never().is_none());

@@ -154,7 +154,10 @@ fn proposals_of_a_round_share_one_message() {
             (proposal_id, encode_command(&command))
         })
         .collect();
-    cluster.at(1).propose(commands).expect("should be the leader");
+    cluster
+        .at(1)
+        .propose(commands)
+        .expect("should be the leader");
     let batch = cluster.at(1).next_batch().expect("there is work");
     let appends: Vec<usize> = batch.messages.iter().map(|m| m.entries.len()).collect();
     assert_eq!(appends, [50, 50]);
@@ -265,7 +268,9 @@ fn isolated_leader_steps_down_and_its_uncommitted_entries_are_replaced() {
     cluster.elect(1);
     cluster.propose_all(1, 1..=1);
     cluster.isolate(1);
-    cluster.propose(1, 2).expect("should still consider itself the leader");
+    cluster
+        .propose(1, 2)
+        .expect("should still consider itself the leader");
     cluster.settle();
     let changes = cluster.members[&1].role_changes;
     cluster.tick(25);

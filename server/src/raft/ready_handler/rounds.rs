@@ -123,9 +123,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         // A snapshot may include pending proposals, but not their results. Fail them as unknown
         // before `reject_outdated` can claim that they had no effect.
         if effects.restored {
-            self.proposals.fail(
-                "this replica caught up from a snapshot, which doesn't record the result",
-            );
+            self.proposals
+                .fail("this replica caught up from a snapshot, which doesn't record the result");
         }
         let term = self.replica.registry().applied().term;
         self.proposals.reject_outdated(term);

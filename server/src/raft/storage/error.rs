@@ -8,7 +8,8 @@ use trimtab_registry::replica::ReplicaId;
 use crate::raft::storage::records::Identity;
 
 /// Instructions for replacing a replica whose data is unusable, worded to continue a sentence.
-pub(crate) const REPLACE_REPLICA: &str = "restart this replica with an empty data directory and run `trimtab cluster readmit ID`";
+pub(crate) const REPLACE_REPLICA: &str =
+    "restart this replica with an empty data directory and run `trimtab cluster readmit ID`";
 
 /// Returns instructions for readmitting a removed replica, worded to continue a sentence.
 pub(crate) fn readmit_steps(id: &ReplicaId) -> String {

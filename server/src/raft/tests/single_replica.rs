@@ -326,7 +326,10 @@ async fn message_for_another_replica_cluster_or_disk_is_rejected() {
         ),
     ];
     for (wrong, expected) in rejections {
-        let error = handle.step(wrong).expect_err("should be rejected").to_string();
+        let error = handle
+            .step(wrong)
+            .expect_err("should be rejected")
+            .to_string();
         assert!(error.contains(expected), "{error}");
     }
 }

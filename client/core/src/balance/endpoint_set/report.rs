@@ -29,8 +29,7 @@ impl<C: Connection> EndpointSet<C> {
             EjectionReason::SuccessRate { observed, mean } => {
                 let observed = observed * 100.0;
                 let mean = mean * 100.0;
-                let why =
-                    format!("success rate is {observed:.1}% (group average {mean:.1}%)");
+                let why = format!("success rate is {observed:.1}% (group average {mean:.1}%)");
                 ("success_rate", why)
             }
         };
@@ -83,11 +82,7 @@ impl<C: Connection> EndpointSet<C> {
                 "unable to route traffic according to the weights"
             );
         } else if before.is_some_and(|before| before.is_degraded()) {
-            tracing::info!(
-                service,
-                revision,
-                "all weighted groups are reachable again"
-            );
+            tracing::info!(service, revision, "all weighted groups are reachable again");
         }
     }
 }

@@ -246,7 +246,8 @@ impl WatchProtocol {
     /// Fails if the outbox is full, which means that the replica isn't reading our messages.
     fn resubscribe(&mut self, service: &Arc<str>) -> Result<(), DisconnectReason> {
         if self.outbox.len() >= OUTBOX_MAX {
-            let reason = format!("the replica is not reading the stream ({OUTBOX_MAX} messages queued)");
+            let reason =
+                format!("the replica is not reading the stream ({OUTBOX_MAX} messages queued)");
             return Err(DisconnectReason::Broken(reason));
         }
 

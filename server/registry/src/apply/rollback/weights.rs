@@ -60,8 +60,10 @@ pub(super) fn route_without(
         (Some(before), None) => before,
         (_, Some(last)) => {
             let warning = raise.map(|raise| {
-                format!("the original weights were not restored because other groups have changed \
-                     since {raise}")
+                format!(
+                    "the original weights were not restored because other groups have changed \
+                     since {raise}"
+                )
             });
             with_weights(current, last, warning)
         }

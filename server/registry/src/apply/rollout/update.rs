@@ -212,8 +212,10 @@ fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRejection {
     let next_step = match rollout.state {
         State::Held => {
             let reason = &rollout.finding.message;
-            let purpose = format!("Only a paused rollout can be resumed, and this one is held: {reason}. To \
-                 advance anyway");
+            let purpose = format!(
+                "Only a paused rollout can be resumed, and this one is held: {reason}. To \
+                 advance anyway"
+            );
             NextStep::new(purpose, Verb::Promote)
         }
         State::RolledBack => NextStep::new("To try again", Verb::RetryRollout),

@@ -25,11 +25,12 @@ impl Rejection {
                     .service(service)
                     .target(group)
             }
-            Self::GroupRetiring { service, group } => {
-                NextStep::new("To cancel the teardown (Kubernetes Pods only)", Verb::RetrySwitch)
-                    .service(service)
-                    .target(group)
-            }
+            Self::GroupRetiring { service, group } => NextStep::new(
+                "To cancel the teardown (Kubernetes Pods only)",
+                Verb::RetrySwitch,
+            )
+            .service(service)
+            .target(group),
             Self::GroupRemote(group) => {
                 NextStep::new("To remove it", Verb::DenySource).target(group)
             }

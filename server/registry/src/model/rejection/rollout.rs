@@ -63,9 +63,7 @@ pub enum RolloutRejection {
         weights: String,
     },
     /// The group already receives all traffic, so there is no control.
-    #[error(
-        "{service} {group} already receives all traffic, so there is nothing to roll out"
-    )]
+    #[error("{service} {group} already receives all traffic, so there is nothing to roll out")]
     HasAllTraffic {
         /// The service name.
         service: ServiceName,

@@ -118,7 +118,11 @@ fn address_selection_follows_group_weights() {
     assert!((71..=129).contains(&canary), "{canary} of 2000");
     let v2 = group("v2");
     let drawn = records.addresses(Some(&v2), Family::V4, &mut rng);
-    assert_eq!(drawn.len(), ADDRESSES_MAX, "a group query should ignore weights");
+    assert_eq!(
+        drawn.len(),
+        ADDRESSES_MAX,
+        "a group query should ignore weights"
+    );
     let none = records.addresses(None, Family::V6, &mut rng);
     assert!(none.is_empty());
 }

@@ -180,7 +180,11 @@ fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> Rout
         ..StringMatcher::default()
     });
     let has_looped = matchers::header(HOP_HEADER, has_looped);
-    let loop_breaker = direct_response(has_looped, StatusCode::LOOP_DETECTED, "routing loop detected: too many proxies\n");
+    let loop_breaker = direct_response(
+        has_looped,
+        StatusCode::LOOP_DETECTED,
+        "routing loop detected: too many proxies\n",
+    );
 
     // Envoy rejects duplicate domains, which can occur if it routes to both `a` and `v2.a`.
     let mut seen = BTreeSet::new();

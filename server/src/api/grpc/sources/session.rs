@@ -134,8 +134,7 @@ impl Session {
                 self.state(true)
             }
             Some(Request::Open(_)) | None => {
-                let rule =
-                    "expected `heartbeat`, `instances` or `services` after `open`";
+                let rule = "expected `heartbeat`, `instances` or `services` after `open`";
                 return Err(Status::invalid_argument(rule));
             }
         };

@@ -46,7 +46,11 @@ pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
     build
         .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
         .set(1);
-    registry.register("build_info", "Always 1, labeled with the replica's version", build);
+    registry.register(
+        "build_info",
+        "Always 1, labeled with the replica's version",
+        build,
+    );
 
     let help = "Time to write and fsync a Raft log record";
     registry.register(
@@ -72,7 +76,11 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
         .iter()
         .map(|mass_expiry| u64::from(mass_expiry.delayed));
     for (name, help, value) in [
-        ("is_leader", "Whether this replica is the leader", u64::from(is_leader)),
+        (
+            "is_leader",
+            "Whether this replica is the leader",
+            u64::from(is_leader),
+        ),
         (
             "caught_up",
             "Whether this replica has caught up since it started",
@@ -99,8 +107,16 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
             "Index of the last applied log entry, which is the latest revision this replica serves",
             status.applied_index,
         ),
-        ("services", "Number of registered services", status.services.into()),
-        ("instances", "Number of registered instances", status.instances.into()),
+        (
+            "services",
+            "Number of registered services",
+            status.services.into(),
+        ),
+        (
+            "instances",
+            "Number of registered instances",
+            status.instances.into(),
+        ),
         (
             "suspect_instances",
             "Instances that have stopped sending keepalives but have not been removed yet",

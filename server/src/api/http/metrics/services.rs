@@ -60,11 +60,9 @@ struct Priority {
 type Definition<T, V> = (&'static str, &'static str, fn(&T) -> V);
 
 const COUNTERS: [Definition<RequestTotals, u64>; 7] = [
-    (
-        "group_requests",
-        "Requests routed by weight",
-        |totals| totals.requests,
-    ),
+    ("group_requests", "Requests routed by weight", |totals| {
+        totals.requests
+    }),
     (
         "group_failed_requests",
         "Failed requests routed by weight",
@@ -75,9 +73,11 @@ const COUNTERS: [Definition<RequestTotals, u64>; 7] = [
         "Requests that returned a client error such as 404, if callers report these separately",
         |totals| totals.client_errors,
     ),
-    ("group_redirects", "Requests that returned a redirect", |totals| {
-        totals.redirects
-    }),
+    (
+        "group_redirects",
+        "Requests that returned a redirect",
+        |totals| totals.redirects,
+    ),
     (
         "group_canceled_requests",
         "Requests canceled early by the caller, which are excluded from the request total",
@@ -366,11 +366,17 @@ fn encode_alarms_and_rollouts(
         }
     }
 
-    gauges(encoder, "service_alarms", "Number of alarms firing for the service", alarms)?;
+    gauges(
+        encoder,
+        "service_alarms",
+        "Number of alarms firing for the service",
+        alarms,
+    )?;
     let help = "Always 1, labeled with the latest rollout's state. A finished rollout is reported until \
          the next route change";
     gauges(encoder, "rollout_state", help, states)?;
-    let help = "Evidence against the canary, where 1 triggers a rollback. May be up to a minute old";
+    let help =
+        "Evidence against the canary, where 1 triggers a rollback. May be up to a minute old";
     gauges(encoder, "rollout_evidence_ratio", help, evidence)
 }
 

@@ -100,6 +100,10 @@ mod tests {
         }
         let a = InstanceId::parse("a").expect("an id");
         assert_eq!(register(15, "a"), [(a, 3)]);
-        assert_eq!(register(66, "b"), [], "the first takeover should have aged out");
+        assert_eq!(
+            register(66, "b"),
+            [],
+            "the first takeover should have aged out"
+        );
     }
 }

@@ -210,7 +210,11 @@ fn few_expiries_are_not_delayed() {
     let half = leader.register_many("half", 10);
     leader.renew(&half);
     leader.keep_alive(&[&alive[..], &half[5..]].concat(), TTL);
-    assert_eq!(leader.left(&half[..5]), 0, "exactly half doesn't exceed the threshold");
+    assert_eq!(
+        leader.left(&half[..5]),
+        0,
+        "exactly half doesn't exceed the threshold"
+    );
     assert!(leader.mass_expiries().is_empty());
 }
 

@@ -93,7 +93,10 @@ fn false_successes_neither_hide_failures_nor_blame_another_identity() {
     let (_, forged) = half_and_half([("v41", load(0, 0)), ("v44", load(100_000, 0))]);
     let reports = [("web", &canary), ("eve", &forged)];
     let alarms = texts(alarms_of(&view, &observed(&reports)));
-    assert!(alarms[0].starts_with("v44 has an error rate of 30.0%"), "{alarms:?}");
+    assert!(
+        alarms[0].starts_with("v44 has an error rate of 30.0%"),
+        "{alarms:?}"
+    );
 
     let (_, equal) = half_and_half([("v41", load(1_500, 30)), ("v44", load(1_500, 30))]);
     for (errors, source) in [(0, "combined reports of several"), (10, "eve reported 10")] {
@@ -303,7 +306,10 @@ fn bad_release_is_hidden_neither_by_a_faulty_instance_nor_by_a_false_report() {
         with_failing_instances(&with_faulty_control, &[]),
         with_failing_instances(&bad, &[("v44-0", 1_000_000)]),
     ] {
-        assert!(alarms[0].starts_with("v44 has an error rate of 10.0%"), "{alarms:?}");
+        assert!(
+            alarms[0].starts_with("v44 has an error rate of 10.0%"),
+            "{alarms:?}"
+        );
     }
 }
 

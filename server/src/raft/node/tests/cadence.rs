@@ -42,7 +42,10 @@ fn large_registry_takes_snapshots_less_often() {
                 large_command(sequence),
             )
         });
-        cluster.at(1).propose(commands.collect()).expect("should be the leader");
+        cluster
+            .at(1)
+            .propose(commands.collect())
+            .expect("should be the leader");
         cluster.settle();
         let at = cluster.at(1).snapshot_index();
         if taken.last() != Some(&at) {

@@ -106,7 +106,11 @@ fn stuck_follower_is_reported_until_it_makes_progress() {
     cluster.elect(1);
     cluster.isolate(3);
     cluster.tick(MANY_TICKS);
-    assert_eq!(cluster.at(1).stuck_followers(), [], "follower is up to date");
+    assert_eq!(
+        cluster.at(1).stuck_followers(),
+        [],
+        "follower is up to date"
+    );
     cluster.propose_all(1, 1..=1);
     cluster.tick(100);
     assert_eq!(cluster.at(1).stuck_followers(), []);

@@ -97,7 +97,10 @@ fn revoked_operator_cannot_change_members() {
         term: cluster.at(1).term(),
     };
     let proposed = vec![(proposal_id, encode_command(&revocation))];
-    cluster.at(1).propose(proposed).expect("should be the leader");
+    cluster
+        .at(1)
+        .propose(proposed)
+        .expect("should be the leader");
     cluster.settle();
     let record = Record {
         identity: ann.to_owned(),

@@ -57,7 +57,11 @@ fn snapshot_does_not_block_writes() {
     assert!(status.snapshot_bytes > 2 << 20);
     let saved = handler.parts().store.load().expect("loads");
     let saved = saved.expect("exists");
-    assert_eq!(saved.base.index, index - 10, "trailing entries should be kept");
+    assert_eq!(
+        saved.base.index,
+        index - 10,
+        "trailing entries should be kept"
+    );
     let last = saved.entries.last().map(|entry| entry.index);
     assert_eq!(last, Some(status.applied));
     assert!(handler.due_snapshot_task().is_none(), "few entries since");
