@@ -222,13 +222,17 @@ impl Verdicts {
     /// Returns an error if any bound was missed or has no data, or if none were evaluated.
     pub(crate) fn check(&self) -> Result<()> {
         if self.table.is_empty() {
-            return Err(Error::Other("the selected workloads have no bounds".to_owned()));
+            return Err(Error::Other(
+                "the selected workloads have no bounds".to_owned(),
+            ));
         }
         if self.failures.is_empty() {
             return Ok(());
         }
         let failures = self.failures.join("\n  ");
-        Err(Error::Other(format!("performance check failed:\n  {failures}")))
+        Err(Error::Other(format!(
+            "performance check failed:\n  {failures}"
+        )))
     }
 }
 
@@ -357,7 +361,10 @@ mod tests {
     #[test]
     fn check_fails_without_data_from_etcd() {
         let failure = check_register(&[("null", 40.0), ("trimtab", 21.0)]);
-        assert_fails(failure, "64 in flight, throughput (ops/s): no data from etcd");
+        assert_fails(
+            failure,
+            "64 in flight, throughput (ops/s): no data from etcd",
+        );
     }
 
     #[test]

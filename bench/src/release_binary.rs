@@ -11,7 +11,8 @@ use crate::error::{Error, Result};
 pub(crate) fn find(program: &str) -> Result<PathBuf> {
     let own = std::env::current_exe().map_err(Error::io("locate this executable"))?;
     let target = own.parent().and_then(Path::parent);
-    let target = target.ok_or_else(|| Error::Other("failed to find the target directory".to_owned()))?;
+    let target =
+        target.ok_or_else(|| Error::Other("failed to find the target directory".to_owned()))?;
     let build = format!("cargo build --release -p {program}");
     if let Some(cargo) = std::env::var_os("CARGO") {
         let status = Command::new(cargo)

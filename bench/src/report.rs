@@ -42,7 +42,10 @@ impl Report {
 
     fn write(&self, out: &mut String) -> fmt::Result {
         writeln!(out, "{}; {} rounds.\n", self.host, self.profile.rounds)?;
-        writeln!(out, "| backend | version | persisted before acknowledging a write |")?;
+        writeln!(
+            out,
+            "| backend | version | persisted before acknowledging a write |"
+        )?;
         writeln!(out, "|---|---|---|")?;
         for backend in &self.backends {
             let BackendInfo {

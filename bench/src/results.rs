@@ -94,13 +94,19 @@ mod tests {
     fn rounds_are_aggregated_per_row_and_backend() {
         let mut results = Results::default();
         for value in [1.0, 9.0, 3.0] {
-            results.add(["register", "null"], "1 replica", "throughput (ops/s)", value);
+            results.add(
+                ["register", "null"],
+                "1 replica",
+                "throughput (ops/s)",
+                value,
+            );
         }
         results.add(["register", "etcd"], "1 replica", "throughput (ops/s)", 5.0);
         results.add(["register", "etcd"], "1 replica", "throughput (ops/s)", 6.0);
         assert_eq!(results.rows.len(), 1);
         assert_eq!(results.rows[0].spread("null"), Some([1.0, 3.0, 9.0]));
-        let median = |backend| results.median(backend, "register", "1 replica", "throughput (ops/s)");
+        let median =
+            |backend| results.median(backend, "register", "1 replica", "throughput (ops/s)");
         assert_eq!(median("etcd"), Some(5.5));
         assert_eq!(median("trimtab"), None);
     }

@@ -301,7 +301,11 @@ async fn unverified_address_reuse_raises_an_alarm_that_draining_resolves() {
     }
     let status = cluster.operator().describe("catalog").await;
     let status = status_of(&status.expect("described"), "a");
-    assert_eq!(status, Some(InstanceStatus::Suspect), "cart must not evict it");
+    assert_eq!(
+        status,
+        Some(InstanceStatus::Suspect),
+        "cart must not evict it"
+    );
 
     let drain = Adjustment::Drain(Some(TTL));
     cluster.adjust("catalog", "a", drain).await;

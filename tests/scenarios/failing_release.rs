@@ -155,7 +155,10 @@ async fn switch_after(change: impl Fn(&mut LoadReports)) -> Result<Vec<String>, 
 async fn client_errors_and_unreachable_requests_block_a_switch() {
     let rejected = switch_after(|reports| reports.loads[1].client_errors = 600).await;
     let message = rejected.expect_err("client errors").to_string();
-    assert!(message.contains("a non-success rate of 100.0%"), "{message}");
+    assert!(
+        message.contains("a non-success rate of 100.0%"),
+        "{message}"
+    );
     let rejected = switch_after(|reports| reports.loads[1].unreachable = 200).await;
     let message = rejected.expect_err("unreachable calls").to_string();
     assert!(

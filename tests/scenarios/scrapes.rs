@@ -257,10 +257,7 @@ async fn traffic_bypassing_the_weights_raises_an_alarm_and_blocks_teardown() {
     let rejection = tear_down(&operator, "catalog", "v1", false)
         .await
         .expect_err("in use");
-    assert!(
-        rejection.contains("requests in 1s to /cart"),
-        "{rejection}"
-    );
+    assert!(rejection.contains("requests in 1s to /cart"), "{rejection}");
     for (service, group, force) in [
         ("catalog", "v1", true),
         ("allowed", "v1", false),

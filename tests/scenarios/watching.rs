@@ -203,10 +203,7 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
     };
     let rejected = operator.teardown(&loud, &ChangeOptions::default()).await;
     let message = rejected.expect_err("it was called").to_string();
-    assert!(
-        message.contains("must be idle for 600.0 s"),
-        "{message}"
-    );
+    assert!(message.contains("must be idle for 600.0 s"), "{message}");
     operator
         .teardown(&teardown, &ChangeOptions::default())
         .await

@@ -194,7 +194,9 @@ impl Ledger {
     pub(crate) fn record_leader(&mut self, term: u64, replica: ReplicaId) -> Result<(), String> {
         let first = *self.leaders.entry(term).or_insert(replica);
         if first != replica {
-            return Err(format!("replicas {first} and {replica} are both leaders in term {term}"));
+            return Err(format!(
+                "replicas {first} and {replica} are both leaders in term {term}"
+            ));
         }
         Ok(())
     }
@@ -227,7 +229,9 @@ impl Ledger {
         }
         let applied = round.registry.applied().index;
         if at != Some(applied) {
-            return Err(format!("applied index is {applied}, but the last entry was {at:?}"));
+            return Err(format!(
+                "applied index is {applied}, but the last entry was {at:?}"
+            ));
         }
         if self.states.get(&applied) != Some(&round.registry) {
             return Err(format!("replica state diverged at index {applied}"));
@@ -289,7 +293,9 @@ impl Ledger {
         if checksum == Some(trimtab_proto::checksum(bytes)) {
             return Ok(());
         }
-        Err(format!("view of {service} at {revision} doesn't match the log"))
+        Err(format!(
+            "view of {service} at {revision} doesn't match the log"
+        ))
     }
 
     /// Checks the revision and the digest of a delta that a caller received.
@@ -317,7 +323,9 @@ impl Ledger {
         if self.view_at(service, revision).is_none() {
             return Ok(());
         }
-        Err(format!("{service} was wrongly reported absent at {revision}"))
+        Err(format!(
+            "{service} was wrongly reported absent at {revision}"
+        ))
     }
 
     /// Returns a service's view as of `revision`.

@@ -121,7 +121,10 @@ fn invariants_hold_under_random_faults() {
         }
     }
     println!("{total:#?}");
-    assert_eq!(failed, 0, "failures in {count} seeds from {first}; see above");
+    assert_eq!(
+        failed, 0,
+        "failures in {count} seeds from {first}; see above"
+    );
 }
 
 /// Returns the command that replays a seed with the same build profile.
@@ -131,7 +134,9 @@ fn replay(seed: u64) -> String {
     } else {
         " --release"
     };
-    format!("TRIMTAB_SIM_SEED={seed} cargo test{profile} --test simulation invariants -- --nocapture")
+    format!(
+        "TRIMTAB_SIM_SEED={seed} cargo test{profile} --test simulation invariants -- --nocapture"
+    )
 }
 
 #[test]

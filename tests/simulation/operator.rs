@@ -306,7 +306,9 @@ impl World {
                 let is_there = index.is_none_or(|index| self.ledger.changed_members(index));
                 if !is_there || !is_applied(&job.change, &members) {
                     let change = &job.change;
-                    return Err(format!("{change:?} was acknowledged at {index:?} but not applied"));
+                    return Err(format!(
+                        "{change:?} was acknowledged at {index:?} but not applied"
+                    ));
                 }
                 let change = job.change.clone();
                 self.operator.job = None;

@@ -120,7 +120,9 @@ impl Expected {
         let has_new = |group: &ServingGroup| group.instances.iter().any(is_new);
         let is_again = call.tried.iter().any(|tried| tried == instance);
         if is_again && self.groups.values().any(has_new) {
-            return Err(format!("retried {instance} despite untried instances in {self:?}"));
+            return Err(format!(
+                "retried {instance} despite untried instances in {self:?}"
+            ));
         }
         let home = self
             .groups
@@ -190,7 +192,10 @@ impl World {
         let used = caller.core.used(SERVICES[service]);
         let picks = &mut caller.picks[service];
         if used < picks.floor {
-            return wrong(format!("using revision {used}, expected at least {}", picks.floor));
+            return wrong(format!(
+                "using revision {used}, expected at least {}",
+                picks.floor
+            ));
         }
         let Some(expected) = &picks.expected else {
             return Ok(());
@@ -204,7 +209,10 @@ impl World {
             return Ok(());
         };
         if picked.revision() != expected.revision {
-            return wrong(format!("picked with revision {}, expected {used}", picked.revision()));
+            return wrong(format!(
+                "picked with revision {}, expected {used}",
+                picked.revision()
+            ));
         }
         let (group, instance) = (picked.group(), picked.instance());
         let serving_group = expected

@@ -31,7 +31,10 @@ fn no_dependency_needs_a_newer_rust_than_the_workspace() {
         .iter()
         .filter(|(_, needed)| numbers(needed) > numbers(ours));
     let newer: Vec<_> = newer.collect();
-    assert!(newer.is_empty(), "incompatible with Rust {ours}: {newer:#?}");
+    assert!(
+        newer.is_empty(),
+        "incompatible with Rust {ours}: {newer:#?}"
+    );
 
     let readme = fs::read_to_string(root().join("README.md")).expect("readable");
     let named = format!("Rust {ours}");

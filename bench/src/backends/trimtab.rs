@@ -74,9 +74,7 @@ fn load(path: &Path) -> Result<Credentials> {
 fn issue(authority: &Authority, role: &Role, path: &Path) -> Result<()> {
     let issued = authority.issue(role, &[], SystemTime::now(), CERTIFICATE_LIFETIME);
     let issued = issued.map_err(Error::other("issue a certificate"))?;
-    issued
-        .write(path)
-        .map_err(Error::io("write a certificate"))
+    issued.write(path).map_err(Error::io("write a certificate"))
 }
 
 #[async_trait]

@@ -158,7 +158,10 @@ async fn wait_until_writable(cluster: &Cluster<'_>, server: usize) -> Result<()>
         }
         sleep(WRITE_INTERVAL).await;
     }
-    Err(Error::Timeout("the old leader to rejoin".to_owned(), RECOVERY_TIMEOUT))
+    Err(Error::Timeout(
+        "the old leader to rejoin".to_owned(),
+        RECOVERY_TIMEOUT,
+    ))
 }
 
 #[cfg(test)]

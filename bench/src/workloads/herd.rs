@@ -134,7 +134,9 @@ async fn connect(herd: Vec<ConnectionOptions>) -> Result<(Vec<Box<dyn Watcher>>,
         })
     });
     let connected = try_join_all(tasks).await;
-    let connected = connected.map_err(Error::other("join a caller task"))?.into_iter();
+    let connected = connected
+        .map_err(Error::other("join a caller task"))?
+        .into_iter();
     let (watchers, failed): (_, Vec<usize>) = connected.collect::<Result<_>>()?;
     Ok((watchers, failed.iter().sum()))
 }

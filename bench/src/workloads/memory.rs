@@ -40,7 +40,10 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     cluster.restart(0)?;
     while !has_all(&cluster, &last).await {
         if started_at.elapsed() > RESTART_TIMEOUT {
-            return Err(Error::Timeout("the server to restart".to_owned(), RESTART_TIMEOUT));
+            return Err(Error::Timeout(
+                "the server to restart".to_owned(),
+                RESTART_TIMEOUT,
+            ));
         }
         sleep(POLL_INTERVAL).await;
     }

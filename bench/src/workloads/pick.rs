@@ -100,7 +100,8 @@ fn pick(count: usize) -> Result<Timer> {
 }
 
 fn pick_with_rules(count: usize) -> Result<Timer> {
-    let endpoints = Endpoints::new(count, rules::sixteen()).map_err(Error::other("build a view"))?;
+    let endpoints =
+        Endpoints::new(count, rules::sixteen()).map_err(Error::other("build a view"))?;
     let request = rules::unmatched_request().map_err(Error::other("build a request"))?;
     Ok(timer(move || {
         black_box(endpoints.pick(Some(black_box(&request))));

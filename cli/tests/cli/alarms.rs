@@ -1,4 +1,4 @@
-//! Alarms that `trimtab status` shows for failed calls and lost instances.
+//! Tests the alarms that `trimtab status` shows for failed requests and lost instances.
 
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -21,20 +21,20 @@ fn start(registry: &Registry, arguments: &[&str]) -> Process {
     held
 }
 
-/// The first alarm of this kind.
+/// Returns the first alarm of the given kind.
 fn alarm<'a>(status: &'a Value, kind: &str) -> Option<&'a Value> {
     let mut alarms = status["alarms"].as_array()?.iter();
     alarms.find(|alarm| alarm["kind"] == kind)
 }
 
-/// Whether there is an alarm of this kind whose message has all these words.
+/// Returns `true` if the first alarm of the given kind has a message containing all of `words`.
 fn has_alarm(status: &Value, kind: &str, words: &[&str]) -> bool {
     let message = alarm(status, kind).and_then(|alarm| alarm["message"].as_str());
     message.is_some_and(|message| words.iter().all(|words| message.contains(words)))
 }
 
 #[test]
-fn release_that_fails_is_named_and_gets_no_more_calls() {
+fn failing_release_raises_alarm_and_blocks_switch() {
     let registry = start_registry();
     let _good = start(&registry, &["demo", "server", "catalog", "v41", "a"]);
     let bad = ["demo", "server", "catalog", "v44", "b", "--fail", "30%"];
@@ -48,7 +48,11 @@ fn release_that_fails_is_named_and_gets_no_more_calls() {
         has_alarm(
             status,
             "release_high_error_rate",
-            &["v44 fails ", "% of its ", " calls, v41 0.0%"],
+            &[
+                "v44 has an error rate of ",
+                "% across ",
+                " requests, compared with 0.0% for v41",
+            ],
         )
     });
     for check in [
@@ -64,7 +68,7 @@ fn release_that_fails_is_named_and_gets_no_more_calls() {
 }
 
 #[test]
-fn instance_that_fails_is_named() {
+fn status_identifies_failing_instance() {
     let registry = start_registry();
     let server = |id| ["demo", "server", "catalog", "v41", id];
     let _good = start(&registry, &server("a"));
@@ -81,9 +85,9 @@ fn instance_that_fails_is_named() {
     assert!(table.contains("\nb                 v41"), "{table}");
 }
 
-/// One release has all calls, so there is no other error rate to compare with.
+/// A single release receives all traffic, so there's no concurrent error rate to compare against.
 #[test]
-fn rollback_is_advised_only_if_the_failures_began_with_the_release() {
+fn rollback_is_recommended_only_if_release_introduced_errors() {
     let registry = start_registry();
     let server = ["demo", "server", "catalog", "v44", "b", "--fail", "10%"];
     let _server = start(&registry, &server);
@@ -116,7 +120,7 @@ fn rollback_is_advised_only_if_the_failures_began_with_the_release() {
 }
 
 #[test]
-fn drained_group_names_undrain_and_has_no_alarm_afterwards() {
+fn drained_group_alarm_recommends_undrain_and_then_resolves() {
     let registry = start_registry();
     let _servers = [("v41", "a"), ("v42", "b")]
         .map(|(group, id)| start(&registry, &["demo", "server", "catalog", group, id]));
@@ -129,7 +133,7 @@ fn drained_group_names_undrain_and_has_no_alarm_afterwards() {
     });
     registry.json(&["instance", "drain", "catalog", "a"]);
     let status = registry.until(&["status", "catalog"], |status| {
-        // Longer than the 2 s after which a caller counts calls as unreachable.
+        // Wait well past the 2 s after which a caller starts reporting a group as unreachable.
         status["groups"][0]["last_request_age_ms"].as_f64() > Some(5_000.0)
             && status["groups"][1]["requests"].as_u64() > Some(600)
     });
@@ -146,7 +150,7 @@ fn drained_group_names_undrain_and_has_no_alarm_afterwards() {
 }
 
 #[test]
-fn only_group_that_lost_half_of_its_instances_has_an_alarm() {
+fn losing_half_of_the_only_group_raises_alarm() {
     let registry = start_registry();
     let register = |id: &'static str, address: &'static str| {
         let register = [
@@ -167,13 +171,13 @@ fn only_group_that_lost_half_of_its_instances_has_an_alarm() {
         has_alarm(
             status,
             "too_few_instances",
-            &["its capacity is 200, and was 400"],
+            &["its capacity from 400 to 200"],
         )
     });
     let overview = registry.json(&["status"]);
     let catalog = &overview["services"][0];
     assert_eq!(catalog["health"], "degraded", "{catalog:#}");
-    let lost = alarm(catalog, "too_few_instances").expect("also in the overview");
+    let lost = alarm(catalog, "too_few_instances").expect("alarm should be in the overview");
     assert_eq!(
         [&lost["severity"], &lost["service"], &lost["group"]],
         ["error", "catalog", "v41"]
@@ -182,14 +186,18 @@ fn only_group_that_lost_half_of_its_instances_has_an_alarm() {
 }
 
 #[test]
-fn calls_without_an_instance_count_as_failed() {
+fn requests_without_reachable_instance_count_as_errors() {
     let registry = start_registry();
     // The instance is READY, but callers cannot connect to it.
     let _registered = registry.register("cart", "v7", "a", &unused_address().to_string());
     let caller = ["demo", "caller", "cart", "--name", "web", "--rate", "100"];
     let _caller = start(&registry, &caller);
     registry.until(&["status", "cart"], |status| {
-        has_alarm(status, "high_error_rate", &["all ", " calls to cart fail"])
+        has_alarm(
+            status,
+            "high_error_rate",
+            &["all ", " requests to cart failed"],
+        )
     });
     let overview = registry.run(&["status"]).stdout;
     assert!(overview.contains("100.00%"), "{overview}");
@@ -201,7 +209,7 @@ fn kinds(status: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn rejected_update_is_in_the_status_the_overview_and_the_metrics() {
+fn xds_nack_appears_in_status_overview_and_metrics() {
     let registry = Harness::replicas(1).ports(&["xds", "http"]).spawn(TRIMTAB);
     let _registered = registry.register("catalog", "v1", "a", &unused_address().to_string());
     let runtime = Runtime::new().unwrap();
@@ -238,7 +246,7 @@ fn rejected_update_is_in_the_status_the_overview_and_the_metrics() {
 }
 
 #[test]
-fn outage_has_one_alarm() {
+fn outage_raises_a_single_alarm() {
     let registry = start_registry();
     let server = start(&registry, &["demo", "server", "catalog", "v41", "a"]);
     let _caller = start(&registry, &["demo", "caller", "catalog", "--rate", "200"]);

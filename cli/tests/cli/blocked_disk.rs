@@ -1,4 +1,4 @@
-//! Replicas on volumes that `fsfreeze` blocks. These tests need root and loop devices.
+//! Tests replicas whose disk I/O is blocked with `fsfreeze`. Requires root and loop devices.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpStream};
@@ -23,12 +23,13 @@ use crate::other_protocols::dns_query;
 use crate::process::{TRIMTAB, start};
 use crate::statefulset::probe;
 
-/// The TTL of the instances, and a longer time.
+/// Lease TTL for all instances in these tests.
 const TTL: &str = "5s";
 const LONGER_THAN_TTL: Duration = Duration::from_secs(8);
 
-/// A mounted file system. A shell thaws and unmounts it when its stdin closes, so also if the test
-/// is killed.
+/// A mounted file system, managed by a shell process.
+///
+/// The shell thaws and unmounts the volume when its stdin closes, even if the test is killed.
 struct Volume(Process);
 
 impl Volume {
@@ -82,7 +83,7 @@ impl Replica {
         }
     }
 
-    /// Whether it serves xDS, serves DNS, and is ready.
+    /// Returns whether the xDS, DNS and readiness probes succeed, in that order.
     fn serves(&self) -> [bool; 3] {
         let response = dns_query(&self.dns.to_string(), "catalog.trimtab.", RecordType::A);
         [
@@ -98,7 +99,10 @@ impl Replica {
     }
 }
 
-/// Drop the replicas first: a process that waits for a frozen volume cannot be killed.
+/// Starts three replicas, each on its own volume.
+///
+/// Drop the [`Replica`]s before the registry, because a process blocked on a frozen volume can't be
+/// killed.
 fn start_replicas() -> (Registry, [Replica; 3]) {
     let harness = Harness::replicas(3).default_election_timeout();
     let mut registry = harness.ports(&["xds", "dns", "http"]).prepare(TRIMTAB);
@@ -115,7 +119,7 @@ fn register(instance: &Instance, endpoint: &str) -> Process {
     registered
 }
 
-/// Waits until `cluster status` names the disk of a replica.
+/// Waits for `cluster status` to report a disk alarm for replica `id`.
 fn wait_for_alarm(registry: &Registry, id: u64) {
     wait_until("the alarm replica_disk", || {
         let status = registry.run(&["cluster", "status", "--output", "json"]);
@@ -134,7 +138,7 @@ fn assert_clients_fail_over(choose: fn(&Registry) -> u64) {
     let (registry, replicas) = start_replicas();
     let id = choose(&registry);
     let (blocked, others) = (&replicas[id as usize - 1], registry.others(&[id]));
-    // All clients begin at the blocked replica. The instance of v1 knows no other one.
+    // All clients start on the replica that will block, which is the v1 instance's only endpoint.
     let balancer = Proxy::start(&[&registry.address(id)]);
     let [v1, v2] = ["v1", "v2"].map(|group| Instance::start(group, group));
     let _v1 = register(&v1, &registry.address(id));
@@ -169,17 +173,17 @@ fn assert_clients_fail_over(choose: fn(&Registry) -> u64) {
 }
 
 #[test]
-fn clients_leave_a_leader_whose_disk_blocks() {
+fn clients_fail_over_from_leader_with_blocked_disk() {
     assert_clients_fail_over(Registry::leader);
 }
 
 #[test]
-fn clients_leave_a_follower_whose_disk_blocks() {
+fn clients_fail_over_from_follower_with_blocked_disk() {
     assert_clients_fail_over(|registry| registry.others(&[registry.leader()])[0]);
 }
 
 #[test]
-fn replica_whose_disk_blocks_serves_while_no_other_one_can() {
+fn replica_with_blocked_disk_serves_as_last_resort() {
     let (mut registry, replicas) = start_replicas();
     let id = registry.leader();
     let blocked = &replicas[id as usize - 1];
@@ -200,7 +204,7 @@ fn replica_whose_disk_blocks_serves_while_no_other_one_can() {
     assert_eq!(rejection, None);
     let view = registry.run_at(&[id], &["resolve", "catalog", "--output", "json"]);
     assert_eq!(view.json()["instances"][0]["group"], "v1");
-    // The Raft thread waits for the disk, so a list must not need that thread.
+    // Listing services must not depend on the Raft thread, which is blocked on disk I/O.
     let services = registry.run_at(&[id], &["services"]);
     assert!(services.stdout.contains("catalog"), "{}", services.stderr);
 }

@@ -1,4 +1,4 @@
-//! Services call each other, and one of them fails. Only its own alarm may give advice.
+//! Tests cascading failures, where only the root cause's alarm should recommend an action.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
@@ -13,7 +13,7 @@ use trimtab_tests::registry::Registry;
 
 use crate::process::TRIMTAB;
 
-/// Returns the URL of a webhook, and the events that it gets.
+/// Starts a webhook receiver and returns its URL and a channel of received events.
 fn receiver() -> (String, mpsc::Receiver<Value>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (url, (sender, events)) = (
@@ -46,13 +46,13 @@ fn start(registry: &Registry, line: &str) -> Process {
     process
 }
 
-/// The alarms of all services.
+/// Returns every service's alarms.
 fn alarms(status: &Value) -> impl Iterator<Item = &Value> {
     let services = status["services"].as_array().into_iter().flatten();
     services.flat_map(|service| service["alarms"].as_array().into_iter().flatten())
 }
 
-/// The different commands that these alarms advise.
+/// Returns the commands that the alarms recommend, without consecutive duplicates.
 fn commands(status: &Value) -> Vec<&str> {
     let mut commands: Vec<&str> = alarms(status)
         .filter_map(|alarm| alarm["action"]["command"].as_str())
@@ -61,7 +61,7 @@ fn commands(status: &Value) -> Vec<&str> {
     commands
 }
 
-/// The services that have `cause` as their likely cause.
+/// Returns the services whose high error rate is attributed to `cause`.
 fn symptoms<'a>(status: &'a Value, cause: &str) -> Vec<&'a str> {
     alarms(status)
         .filter(|alarm| alarm["kind"] == "high_error_rate" && alarm["likely_cause"] == cause)
@@ -70,7 +70,7 @@ fn symptoms<'a>(status: &'a Value, cause: &str) -> Vec<&'a str> {
 }
 
 #[test]
-fn bad_release_at_the_end_of_a_chain_pages_once_and_has_the_only_advice() {
+fn cascading_failure_pages_once_and_blames_root_cause() {
     let (url, events) = receiver();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, url).unwrap();
@@ -98,7 +98,7 @@ fn bad_release_at_the_end_of_a_chain_pages_once_and_has_the_only_advice() {
     };
     let (symptom, cause) = (printed("a-front"), printed("stock"));
     assert!(
-        symptom.contains("cause is stock, which it calls through cart"),
+        symptom.contains("cause is stock, a dependency via cart"),
         "{symptom}"
     );
     assert!(!symptom.contains(rollback), "{symptom}");
@@ -119,7 +119,7 @@ fn bad_release_at_the_end_of_a_chain_pages_once_and_has_the_only_advice() {
 }
 
 #[test]
-fn caller_gives_no_advice_about_a_rollout_whose_old_release_fails() {
+fn failing_control_in_dependency_never_prompts_rollback() {
     let registry = Harness::replicas(1).spawn(TRIMTAB);
     let _processes = [
         "demo server stock v1 v1 --fail 100%",
@@ -173,7 +173,7 @@ fn innocent_release_is_not_blamed_for_a_dependency_without_instances() {
 }
 
 #[test]
-fn dependency_without_an_alarm_is_no_cause() {
+fn dependency_without_alarm_is_not_blamed() {
     let registry = Harness::replicas(1).spawn(TRIMTAB);
     let _caches = ["v1", "v2"].map(|group| {
         start(
@@ -196,7 +196,7 @@ fn dependency_without_an_alarm_is_no_cause() {
 
 #[cfg(feature = "full")]
 #[test]
-fn innocent_rollout_at_the_front_waits_for_the_cause_and_then_ships() {
+fn innocent_rollout_completes_after_dependency_recovers() {
     let registry = Harness::replicas(1).spawn(TRIMTAB);
     let words = |line: &'static str| Vec::from_iter(line.split(' '));
     let processes = [
@@ -212,11 +212,11 @@ fn innocent_rollout_at_the_front_waits_for_the_cause_and_then_ships() {
         process.line();
         process
     });
-    // With steps of a second, a baseline needs the calls of 36 seconds.
+    // With one-second steps, a baseline requires 36 seconds of traffic.
     for _ in 0..40 * 50 {
         processes[5].line();
     }
-    // A busy machine changes the latencies and the open calls, so they are not compared.
+    // Latency and in-flight request counts are too noisy to compare on a busy machine.
     registry.json(&words(
         "rollout start front v2 --steps 25%,50% --step-time 1s --bake 30s --ignore latency,in-flight",
     ));

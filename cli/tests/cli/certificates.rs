@@ -1,4 +1,4 @@
-//! Callers make calls while certificates are introduced, replaced or expired.
+//! Tests that traffic keeps flowing while TLS is enabled and certificates rotate or expire.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +17,7 @@ use crate::process::{TRIMTAB, run, trimtab};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Three replicas. The instances and callers are programs of `trimtab demo`.
+/// A three-replica cluster, with `trimtab demo` processes as its instances and callers.
 struct Fixture {
     certificates: Certificates,
     registry: Registry,
@@ -26,15 +26,13 @@ struct Fixture {
 
 #[derive(Debug, Default)]
 struct Requests {
-    /// The number of output lines without an error, by program name. A caller prints a line for
-    /// each call.
+    /// Number of non-error output lines, by process name. Callers print one line per request.
     succeeded: BTreeMap<String, usize>,
     errors: Vec<String>,
 }
 
 impl Fixture {
-    /// Starts three replicas with these flags. `TLS` stands for `--tls` with the certificate of the
-    /// replica.
+    /// Starts three replicas. In `flags`, `TLS` expands to `--tls` with each replica's certificate.
     fn start(flags: &[&str]) -> Self {
         let mut fixture = Self {
             certificates: Certificates::default(),
@@ -59,7 +57,7 @@ impl Fixture {
         self.registry.launch_with(id, trimtab(&[]), &flags);
     }
 
-    /// Restarts the replicas one after another, with these flags.
+    /// Performs a rolling restart with new flags.
     fn restart_replicas(&mut self, flags: &[&str]) {
         for id in self.registry.ids() {
             self.registry.stop(id);
@@ -68,7 +66,7 @@ impl Fixture {
         }
     }
 
-    /// Starts `trimtab demo` with these arguments. `role` selects the certificate. `None`: no TLS.
+    /// Starts `trimtab demo` with a certificate for `role`, or in plaintext if `role` is `None`.
     fn start_process(&self, name: &str, arguments: &[&str], role: Option<&str>) -> Process {
         let endpoints = self.registry.endpoints();
         let mut command = trimtab(&[&["demo"], arguments, &["--endpoints", &endpoints]].concat());
@@ -83,7 +81,7 @@ impl Fixture {
                 Ok(call) if !call["error"].is_null() => {
                     requests.errors.push(call["error"].to_string())
                 }
-                // This also counts the first line of an instance, which is not a call.
+                // An instance's startup line is counted here too.
                 _ => *requests.succeeded.entry(caller.clone()).or_default() += 1,
             }
         })
@@ -102,7 +100,7 @@ impl Fixture {
         caller
     }
 
-    /// Waits until a program has printed this many lines. Panics if a call has failed.
+    /// Waits for a process to print `lines` lines, and panics if any request has failed.
     fn wait_for_lines(&self, name: &str, lines: usize) {
         wait_until(&format!("{lines} lines of {name}"), || {
             let requests = self.requests.lock().unwrap();
@@ -111,7 +109,7 @@ impl Fixture {
         });
     }
 
-    /// Waits until a caller has made 50 more calls.
+    /// Waits for a caller to send 50 more requests.
     fn wait_for_requests(&self, caller: &str) {
         let before = self.requests.lock().unwrap().succeeded.get(caller).copied();
         self.wait_for_lines(caller, before.unwrap_or_default() + 50);
@@ -127,8 +125,7 @@ impl Fixture {
         run(&arguments)
     }
 
-    /// The clients without TLS, with what they use. `are_connected` selects those that are
-    /// connected or have disconnected.
+    /// Returns the concatenated `uses` fields of the connected or disconnected plaintext clients.
     fn plaintext_clients(&self, are_connected: bool) -> String {
         let list = ["auth", "clients", "--plaintext", "--output", "json"];
         let operator = self.certificates.dir_for("operator/ann");
@@ -138,7 +135,7 @@ impl Fixture {
         clients.map(|client| client["uses"].to_string()).collect()
     }
 
-    /// Drains an instance, and waits until all callers have confirmed it.
+    /// Drains an instance and waits for all callers to ack.
     fn drain(&self, instance: &str, tls: Option<&Path>) {
         let drain = [
             "instance",
@@ -154,14 +151,14 @@ impl Fixture {
     }
 }
 
-/// Closes the stdin of a caller. The caller finishes its calls and ends.
-fn end(mut caller: Process) {
+/// Stops a caller gracefully by closing its stdin.
+fn stop_caller(mut caller: Process) {
     caller.close_stdin();
     assert!(caller.wait().success());
 }
 
 #[test]
-fn cluster_moves_to_tls_and_back_without_a_failed_call() {
+fn migrating_to_tls_and_back_fails_no_requests() {
     let mut fixture = Fixture::start(&[]);
     let plain_instance = fixture.start_instance("plain", None);
     let plain_caller = fixture.start_caller("plain-caller", None);
@@ -176,7 +173,7 @@ fn cluster_moves_to_tls_and_back_without_a_failed_call() {
     }
     assert!(!connected.contains("secure"), "{connected}");
     fixture.drain("plain", None);
-    end(plain_caller);
+    stop_caller(plain_caller);
     drop(plain_instance);
     let past = fixture.plaintext_clients(false);
     for client in ["caller plain-caller", "request GetRevision"] {
@@ -192,16 +189,16 @@ fn cluster_moves_to_tls_and_back_without_a_failed_call() {
     let plain_instance = fixture.start_instance("plain-again", None);
     let plain_caller = fixture.start_caller("plain-caller-again", None);
     fixture.drain("secure", None);
-    end(caller);
+    stop_caller(caller);
     drop(instance);
     fixture.restart_replicas(&[]);
     fixture.wait_for_requests("plain-caller-again");
-    end(plain_caller);
+    stop_caller(plain_caller);
     drop(plain_instance);
     assert_eq!(fixture.requests.lock().unwrap().errors, [""; 0]);
 }
 
-/// The certificate that a server presents, as PEM.
+/// Returns the server's certificate as PEM.
 fn presented(address: &str, directory: &Path) -> String {
     let file = |name| directory.join(name).to_str().unwrap().to_owned();
     let (certificate, key) = (file("tls.crt"), file("tls.key"));
@@ -214,7 +211,7 @@ fn presented(address: &str, directory: &Path) -> String {
 
 #[cfg(feature = "full")]
 #[test]
-fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
+fn ca_rotation_fails_no_requests() {
     let fixture = Fixture::start(&["TLS"]);
     let _instances = ["a", "b"].map(|id| fixture.start_instance(id, Some("service/catalog")));
     let caller = fixture.start_caller("shop", Some("service/shop"));
@@ -238,8 +235,7 @@ fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
         fs::write(directory.join("new"), contents).unwrap();
         fs::rename(directory.join("new"), directory.join(name)).unwrap();
     };
-    // Step 1: trust both CAs. Step 2: use certificates of the new CA. Step 3: trust only the new
-    // CA.
+    // Rotate in three steps: trust both CAs, reissue every certificate, then drop the old CA.
     for directory in &directories {
         replace("ca.crt", &both, directory);
     }
@@ -260,7 +256,7 @@ fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
     }
     fixture.wait_for_requests("shop");
 
-    // New connections work. Replicas refuse certificates of the old CA.
+    // New connections succeed, unless they use a certificate from the old CA.
     let operator = next.dir_for("operator/ann");
     let status = fixture.run(&["status", "catalog"], Some(&operator));
     assert!(
@@ -277,13 +273,13 @@ fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
         Some(&old),
     );
     rejected.assert_error(1, "unauthenticated");
-    end(another);
-    end(caller);
+    stop_caller(another);
+    stop_caller(caller);
     assert_eq!(fixture.requests.lock().unwrap().errors, [""; 0]);
 }
 
 #[test]
-fn calls_and_leases_outlive_expired_certificates_and_changes_are_refused() {
+fn expired_certificates_block_changes_but_not_traffic_or_leases() {
     let mut fixture = Fixture::start(&["TLS"]);
     let _instance = fixture.start_instance("a", Some("service/catalog"));
     let caller = fixture.start_caller("shop", Some("service/shop"));
@@ -303,7 +299,7 @@ fn calls_and_leases_outlive_expired_certificates_and_changes_are_refused() {
             .certificates
             .issue(role, expired, HOUR, &fixture.certificates.dir_for(role));
     }
-    // After the restart, each new connection has expired certificates on both sides.
+    // Restart to force new handshakes, with expired certificates on both sides.
     fixture.restart_replicas(&["TLS"]);
     fixture.wait_for_requests("shop");
     let status = fixture.run(&["status", "catalog"], Some(&operator));
@@ -320,18 +316,22 @@ fn calls_and_leases_outlive_expired_certificates_and_changes_are_refused() {
         "{}",
         rejected.stderr
     );
-    assert!(!rejected.stderr.contains("may have"), "{}", rejected.stderr);
+    assert!(
+        !rejected.stderr.contains("may or may not"),
+        "{}",
+        rejected.stderr
+    );
 
     fixture
         .certificates
         .issue("operator/ann", SystemTime::now(), HOUR, &operator);
     assert_eq!(fixture.run(&switch, Some(&operator)).code, Some(0));
-    end(caller);
+    stop_caller(caller);
     assert_eq!(fixture.requests.lock().unwrap().errors, [""; 0]);
 }
 
 #[test]
-fn replica_without_grace_waits_for_its_new_certificate() {
+fn replica_without_grace_period_waits_for_renewed_certificate() {
     let mut fixture = Fixture::start(&["TLS", "--expired-cert-grace", "0s"]);
     let directory = fixture.certificates.dir_for("replica/3");
     fixture.registry.stop(3);

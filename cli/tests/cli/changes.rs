@@ -1,4 +1,4 @@
-//! Commands that change routes, policies and instances: their output, their checks, and `--wait`.
+//! Tests the output, guards and `--wait` behavior of route, policy and instance changes.
 
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -13,7 +13,7 @@ use trimtab_tests::registry::Registry;
 use crate::golden;
 use crate::process::{SHORT_TIMEOUT, start_registry, trimtab};
 
-/// Registers one instance of v41 and one of v42 in `catalog`. v41 has all calls, v42 is dark.
+/// Starts a registry where `catalog` has an active v41 and a dark v42, with one instance each.
 fn registry() -> (Registry, Vec<Process>) {
     let registry = start_registry();
     let held = vec![
@@ -24,7 +24,7 @@ fn registry() -> (Registry, Vec<Process>) {
 }
 
 #[test]
-fn changes_have_a_stable_json_form() {
+fn change_commands_have_stable_json_output() {
     let (registry, _registered) = registry();
     let reason = ["--reason", "golden"];
     let change = |verb: &[&str]| registry.json(&[verb, &reason].concat());
@@ -62,7 +62,7 @@ fn changes_have_a_stable_json_form() {
 }
 
 #[test]
-fn a_change_shows_before_and_after() {
+fn change_shows_before_and_after() {
     let (registry, _registered) = registry();
     let done = registry.run(&["switch", "catalog", "v42", "--wait"]);
     assert_eq!(done.code, Some(0), "{}", done.stderr);
@@ -76,14 +76,14 @@ fn a_change_shows_before_and_after() {
 }
 
 #[test]
-fn policy_change_is_printed_and_in_history_and_status() {
+fn policy_change_appears_in_output_history_and_status() {
     let (registry, _registered) = registry();
     let printed = registry.run(&["policy", "catalog"]);
     assert_eq!(printed.code, Some(0), "{}", printed.stderr);
     assert!(
         printed
             .stdout
-            .contains("balancing    least-loaded  least-loaded\n")
+            .contains("balancing      least-loaded  least-loaded\n")
     );
     let revision = registry.json(&["policy", "catalog"])["route_revision"].clone();
 
@@ -145,10 +145,9 @@ fn policy_change_is_printed_and_in_history_and_status() {
     );
 }
 
-/// If the route has changed in the meantime, a command reads it again. So no command overwrites
-/// another change.
+/// Each command rereads the route and retries on conflict, so no update is lost.
 #[test]
-fn concurrent_changes_of_different_settings_all_hold() {
+fn concurrent_policy_changes_are_all_applied() {
     let (registry, _registered) = registry();
     let settings = [
         ["--balancing", "round-robin"],
@@ -171,18 +170,18 @@ fn concurrent_changes_of_different_settings_all_hold() {
 }
 
 #[test]
-fn a_policy_out_of_range_is_refused_with_field_value_and_rule() {
+fn out_of_range_policy_error_includes_flag_value_and_range() {
     let (registry, _registered) = registry();
     let rejected = registry.run(&["policy", "catalog", "--slow-start", "2h"]);
     assert_eq!(rejected.code, Some(2));
-    let output = "--slow-start must be 0 ms to 1 h, but is \"2 h\"";
+    let output = "--slow-start must be between 0 ms and 1 h (got \"2 h\")";
     assert!(rejected.stderr.contains(output), "{}", rejected.stderr);
     let unknown = registry.run(&["policy", "nobody", "--slow-start", "2s", "--output=json"]);
     unknown.assert_error(1, "not_found");
 }
 
 #[test]
-fn a_group_that_cannot_carry_the_calls_is_refused_with_the_numbers() {
+fn switch_to_undersized_group_reports_required_capacity() {
     let (registry, _registered) = registry();
     let _second = registry.register("catalog", "v41", "a2", "127.0.0.1:9003");
     let done = registry.run(&["switch", "catalog", "v42", "--output=json"]);
@@ -191,12 +190,12 @@ fn a_group_that_cannot_carry_the_calls_is_refused_with_the_numbers() {
     assert!(done.stderr.contains("200"), "{}", done.stderr);
     let forced = registry.run(&["switch", "catalog", "v42", "--force"]);
     assert_eq!(forced.code, Some(0), "{}", forced.stderr);
-    // The rollback needs no `--force`: v41 can take all calls.
+    // The rollback doesn't need `--force`, because v41 has enough capacity.
     assert_eq!(registry.run(&["rollback", "catalog"]).code, Some(0));
 }
 
 #[test]
-fn wait_ends_when_enough_instances_are_ready() {
+fn wait_returns_once_enough_instances_are_ready() {
     let (registry, _registered) = registry();
     let early = ["wait", "catalog", "v42", "--ready", "2"];
     let early = registry.run(&[&early[..], &["--timeout", SHORT_TIMEOUT]].concat());
@@ -219,7 +218,7 @@ fn wait_ends_when_enough_instances_are_ready() {
 }
 
 #[test]
-fn outdated_expected_revision_is_refused_with_the_newer_change() {
+fn stale_expected_revision_reports_conflicting_change() {
     let (registry, _registered) = registry();
     let revision = registry.json(&["history", "catalog"])[0]["revision"].to_string();
     let expect = |revision: &str| {
@@ -230,12 +229,12 @@ fn outdated_expected_revision_is_refused_with_the_newer_change() {
     let late = expect(&revision);
     assert_eq!(late.code, Some(1));
     let current = registry.json(&["history", "catalog"])[0]["revision"].to_string();
-    let change = format!("its last change was a canary by ann at revision {current}");
+    let change = format!("the last change was a canary by ann at revision {current}");
     assert!(late.stderr.contains(&change), "{}", late.stderr);
 }
 
 #[test]
-fn a_change_with_the_same_id_is_made_once() {
+fn request_id_makes_change_idempotent() {
     let (registry, _registered) = registry();
     let canary = ["canary", "catalog", "v42", "--request-id", "deploy-42"];
     let first = registry.json(&canary);
@@ -251,7 +250,7 @@ fn a_change_with_the_same_id_is_made_once() {
 }
 
 #[test]
-fn caller_without_ack_is_named() {
+fn wait_timeout_identifies_lagging_caller() {
     let (registry, _registered) = registry();
     let _laggard = Laggard::watch(&registry.endpoints(), "catalog");
     let watched = |status: &Value| status["callers"] == 1;
@@ -275,7 +274,7 @@ fn caller_without_ack_is_named() {
     assert_eq!(laggard["caller_id"], "laggard");
     assert_eq!(laggard["replica_id"], 1);
 
-    // The command prints its result before the wait ends. Then another change replaces it.
+    // The command prints its result before waiting for acks. Replace the change during that wait.
     let waits = [
         "switch",
         "catalog",
@@ -295,7 +294,7 @@ fn caller_without_ack_is_named() {
     registry.json(&["rollback", "catalog"]);
     assert_eq!(waits.wait().code(), Some(1));
     let stderr = std::fs::read_to_string(directory.path().join("switch.log")).unwrap();
-    assert!(stderr.contains("is replaced by"), "{stderr}");
+    assert!(stderr.contains("then replaced by"), "{stderr}");
 
     let guarded = registry.run(&["teardown", "catalog", "v42", "--idle-for", "0s"]);
     assert_eq!(guarded.code, Some(3));
@@ -343,7 +342,7 @@ impl Laggard {
 }
 
 #[test]
-fn several_services_switch_at_one_revision() {
+fn multi_service_switch_is_atomic() {
     let (registry, _registered) = registry();
     let _cart = [
         registry.register("cart", "v16", "c1", "127.0.0.1:9011"),
@@ -361,9 +360,9 @@ fn several_services_switch_at_one_revision() {
     assert_eq!(back["changes"].as_array().map(Vec::len), Some(2));
 }
 
-/// Two operators roll back the same release at the same time. Its rollout had several steps.
+/// Two operators concurrently roll back a release that was deployed in several steps.
 #[test]
-fn release_is_taken_back_whole_and_once() {
+fn concurrent_rollbacks_revert_all_steps_exactly_once() {
     let (registry, mut held) = registry();
     let _next = registry.register("catalog", "v43", "c1", "127.0.0.1:9003");
     let weights = || registry.json(&["resolve", "catalog"])["route"]["weights"].clone();
@@ -393,11 +392,11 @@ fn release_is_taken_back_whole_and_once() {
     }
 
     let back = run_command(&["rollback", "catalog", "v42"]);
-    let output = "the calls to catalog go to v41 100%";
+    let output = "traffic for catalog now goes to v41 100%";
     assert!(back.stderr.contains(output), "{}", back.stderr);
     let rejected = registry.run(&["rollback", "catalog", "v41", "--output=json"]);
     rejected.assert_error(1, "rejected");
-    // It does not offer the release that was rolled back.
+    // The error must not suggest the release that was just rolled back.
     assert!(!rejected.stderr.contains("v42"), "{}", rejected.stderr);
     let usage = registry.run(&["rollback", "catalog", "v42", "--step"]);
     assert_eq!(usage.code, Some(2));
@@ -451,7 +450,7 @@ fn drained_instance_is_reported_as_drained_until_undrained() {
 }
 
 #[test]
-fn drained_instance_stays_drained_over_a_restart_for_the_given_time() {
+fn drain_survives_restart_until_it_expires() {
     let (registry, _registered) = registry();
     let address = "127.0.0.1:9";
     let register = || {
@@ -497,7 +496,7 @@ fn instances_of_torn_down_group_deregister() {
     registry.json(&["switch", "catalog", "v42"]);
     let torn = registry.json(&["teardown", "catalog", "v41", "--idle-for", "0s", "--wait"]);
     golden::check_json("teardown.json", &torn);
-    // Teardown asks the `trimtab register` process to end. The process exits with code 0.
+    // The teardown makes `trimtab register` exit successfully.
     assert_eq!(held.remove(0).wait().code(), Some(0));
     let gone = registry.run(&["rollback", "catalog", "--output=json"]);
     gone.assert_error(1, "rejected");

@@ -1,4 +1,4 @@
-//! Tests of `trimtab check`.
+//! Tests for `trimtab check`.
 
 use serde_json::Value;
 use trimtab_tests::address::unused_address;
@@ -8,16 +8,16 @@ use trimtab_tests::harness::Harness;
 use crate::process::{TRIMTAB, start_registry};
 
 #[test]
-fn check_names_what_is_missing_until_it_is_there() {
+fn check_reports_problems_until_they_are_fixed() {
     let registry = start_registry();
     let server = registry.start_command(&["demo", "server", "catalog", "v1", "a"]);
     server.line();
     let alone = registry.run(&["check", "catalog"]);
     assert_eq!(alone.code, Some(7), "{}", alone.stdout);
     for text in [
-        "× callers: no caller of catalog",
-        "! webhook: none is set",
-        "× rollout: it would see no calls",
+        "× callers: catalog has no connected callers",
+        "! webhook: not configured",
+        "× rollout: no traffic is being reported",
     ] {
         assert!(alone.stdout.contains(text), "{}", alone.stdout);
     }
@@ -37,8 +37,8 @@ fn check_names_what_is_missing_until_it_is_there() {
 }
 
 #[test]
-fn check_reads_the_metrics_of_each_release() {
-    // The metrics of the replica stand for those of the old release.
+fn check_scrapes_every_release() {
+    // The replica's own metrics endpoint stands in for the old release's.
     let registry = Harness::replicas(1).ports(&["http"]).spawn(TRIMTAB);
     let readable = registry.port(1, "http").to_owned();
     let unreadable = unused_address().to_string();
@@ -65,7 +65,7 @@ fn rollout_start_warns_of_a_failed_check() {
     let started = registry.run(&["rollout", "start", "catalog", "v2"]);
     assert_eq!(started.code, Some(0));
     assert!(
-        started.stderr.contains("no caller of catalog is connected"),
+        started.stderr.contains("catalog has no connected callers"),
         "{}",
         started.stderr
     );

@@ -1,4 +1,4 @@
-//! Clients that open more connections than a replica accepts.
+//! Tests how a replica behaves at its connection limit.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -15,8 +15,7 @@ use trimtab_tls::connect::connect;
 
 use crate::process::{TRIMTAB, run};
 
-/// Starts `trimtab` with a limit of 96 open files. A replica reserves half of them, so it accepts
-/// 48 connections.
+/// Starts `trimtab` with 96 file descriptors. A replica reserves half, leaving 48 for connections.
 fn start_with_low_fd_limit(arguments: &[&str]) -> Process {
     let script = "ulimit -n 96 && exec \"$0\" \"$@\"";
     let command = user_command("sh", &[&["-c", script, TRIMTAB], arguments].concat());
@@ -27,9 +26,9 @@ fn start_with_low_fd_limit(arguments: &[&str]) -> Process {
 /// after 5 seconds.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// Sends [`HTTP2_PREFACE`]. Returns whether the server responds. If not, it has closed the connection.
+/// Sends [`HTTP2_PREFACE`] and returns `true` if the server responds, or `false` if it disconnects.
 fn is_served(mut connection: &TcpStream) -> bool {
-    // This can fail if the server has closed the connection. Then the read fails too.
+    // Ignore write errors, since the read below detects a closed connection.
     let _ = connection.write_all(HTTP2_PREFACE);
     connection.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     match connection.read(&mut [0; 1]) {
@@ -42,7 +41,7 @@ fn is_served(mut connection: &TcpStream) -> bool {
 }
 
 #[test]
-fn client_that_leaks_connections_is_refused_before_the_replica_runs_out_of_files() {
+fn connection_leak_cannot_exhaust_file_descriptors() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().to_str().unwrap();
     let serve = ["serve", "--listen", "127.0.0.1:0", "--data-dir", data];
@@ -63,20 +62,19 @@ fn client_that_leaks_connections_is_refused_before_the_replica_runs_out_of_files
     let rejected = here(&["services", "--timeout", "200ms", "--output=json"]);
     rejected.assert_error(3, "unavailable");
 
-    // When connections close, the replica accepts new ones at once. `cluster status` shows the
-    // limit.
+    // Closing connections frees their slots immediately, so `cluster status` can connect.
     leaked.truncate(46);
     let reported = here(&["cluster", "status", "--timeout", "30s"]);
     assert_eq!(reported.code, Some(0), "{}", reported.stderr);
     assert!(
-        reported.stdout.contains("of at most 48 connections"),
+        reported.stdout.contains("of 48 connections"),
         "{}",
         reported.stdout
     );
 }
 
 #[test]
-fn silent_connections_are_closed_to_admit_others() {
+fn idle_connections_are_closed_to_admit_others() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().to_str().unwrap();
     let serve = ["serve", "--listen", "127.0.0.1:0", "--data-dir", data];
@@ -100,7 +98,7 @@ fn silent_connections_are_closed_to_admit_others() {
 }
 
 #[test]
-fn client_with_certificate_gets_the_permit_of_a_connection_that_sends_nothing() {
+fn authenticated_client_evicts_idle_connection() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().to_str().unwrap();
     let certificates = Certificates::default();
@@ -121,7 +119,7 @@ fn client_with_certificate_gets_the_permit_of_a_connection_that_sends_nothing() 
 }
 
 #[test]
-fn operators_and_other_identities_connect_when_some_have_used_all_permits() {
+fn connection_leaks_do_not_lock_out_other_identities() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().to_str().unwrap();
     let certificates = Certificates::default();
@@ -156,7 +154,7 @@ fn operators_and_other_identities_connect_when_some_have_used_all_permits() {
     }
 }
 
-/// Connects from 127.0.0.9. No replica uses this address.
+/// Connects from 127.0.0.9, which no replica uses.
 fn connect_from_other_ip(address: SocketAddr) -> std::io::Result<TcpStream> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
@@ -172,11 +170,10 @@ fn connect_from_other_ip(address: SocketAddr) -> std::io::Result<TcpStream> {
 }
 
 #[test]
-fn callers_leave_connections_for_the_other_replicas() {
+fn peers_can_connect_at_connection_limit() {
     let directory = tempfile::tempdir().unwrap();
-    // A replica reserves connections for the hosts of the other members. Here all members use
-    // 127.0.0.1.
-    // A socket that does not listen keeps other tests from getting the port.
+    // A replica reserves connections for its peers' IP addresses, which are all 127.0.0.1 here.
+    // Bind the ports without listening so that other tests can't take them.
     let reserved = [(); 2].map(|()| {
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_reuseaddr(true).unwrap();
@@ -194,21 +191,21 @@ fn callers_leave_connections_for_the_other_replicas() {
         start_with_low_fd_limit(&serve)
     };
     let address = addresses[0].parse().unwrap();
-    for fixture in ["founding", "restart"] {
+    for phase in ["bootstrap", "restart"] {
         let first = start("1");
         let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut callers = Vec::new();
         loop {
-            assert!(Instant::now() < deadline, "{fixture}: {}", callers.len());
+            assert!(Instant::now() < deadline, "{phase}: {}", callers.len());
             match connect_from_other_ip(address) {
                 Ok(caller) if is_served(&caller) => callers.push(caller),
                 Ok(_) => break,
                 Err(_) => thread::sleep(Duration::from_millis(10)),
             }
         }
-        assert_eq!(callers.len(), 48, "{fixture}");
+        assert_eq!(callers.len(), 48, "{phase}");
         let second = start("2");
-        assert!(first.line().contains("replica 1 ready"), "{fixture}");
-        assert!(second.line().contains("replica 2 ready"), "{fixture}");
+        assert!(first.line().contains("replica 1 ready"), "{phase}");
+        assert!(second.line().contains("replica 2 ready"), "{phase}");
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of `trimtab demo`: `--fast`, `--keep-running`, and the end after SIGINT.
+//! Tests for `trimtab demo`, including `--fast`, `--keep-running` and cleanup after SIGINT.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -16,7 +16,7 @@ use trimtab_tests::eventually::wait_until;
 
 use crate::process::{read_all, run, start_registry, trimtab};
 
-/// The command lines that contain `directory`, of all processes. Empty on systems without `/proc`.
+/// Returns the command lines of all processes that mention `directory`, or none without `/proc`.
 fn processes_using(directory: &Path) -> Vec<String> {
     let directory = directory.to_str().unwrap();
     let Ok(processes) = fs::read_dir("/proc") else {
@@ -42,9 +42,9 @@ fn every_check_of_the_demo_passes() {
         .env("TMPDIR", directory.path())
         .output()
         .unwrap();
-    let story = String::from_utf8_lossy(&done.stderr);
-    let report: Value = serde_json::from_slice(&done.stdout).unwrap_or_else(|_| panic!("{story}"));
-    assert_eq!(done.status.code(), Some(0), "{report:#}\n{story}");
+    let stderr = String::from_utf8_lossy(&done.stderr);
+    let report: Value = serde_json::from_slice(&done.stdout).unwrap_or_else(|_| panic!("{stderr}"));
+    assert_eq!(done.status.code(), Some(0), "{report:#}\n{stderr}");
     assert_eq!(report["passed"], true);
     assert_eq!(report["totals"]["lost"], 0);
     assert_eq!(report["totals"]["releases"]["v3"]["errors"], 0);
@@ -54,7 +54,7 @@ fn every_check_of_the_demo_passes() {
 }
 
 #[test]
-fn an_interrupted_demo_leaves_nothing_behind() {
+fn interrupted_demo_leaves_nothing_behind() {
     let directory = tempfile::tempdir().unwrap();
     let mut demo = trimtab(&["demo", "--fast"])
         .env("TMPDIR", directory.path())
@@ -62,7 +62,7 @@ fn an_interrupted_demo_leaves_nothing_behind() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // Waits until the demo has started three processes, then interrupts it.
+    // Let the demo start three processes before interrupting it.
     let deadline = Instant::now() + Duration::from_secs(30);
     while processes_using(directory.path()).len() < 3 && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(20));
@@ -70,13 +70,13 @@ fn an_interrupted_demo_leaves_nothing_behind() {
     kill_process(Pid::from_child(&demo), Signal::INT).unwrap();
     let reported = read_all(demo.stderr.take().unwrap());
     assert_eq!(demo.wait().unwrap().code(), Some(1), "{reported}");
-    assert!(reported.contains("stopped on request"), "{reported}");
+    assert!(reported.contains("demo interrupted"), "{reported}");
     assert_cleaned_up(directory.path());
 }
 
-/// The demo and other tests move calls to a group as soon as its server has printed a line.
+/// The demo and other tests shift traffic to a group as soon as its server prints a line.
 #[test]
-fn server_prints_its_line_only_when_it_is_registered() {
+fn server_prints_ready_line_only_after_registering() {
     let mut registry = start_registry();
     registry.kill(1);
     let address = unused_address();
@@ -94,7 +94,9 @@ fn server_prints_its_line_only_when_it_is_registered() {
     assert_eq!(view["instances"][0]["id"], "a", "{view:#}");
 }
 
-/// A running `trimtab demo --keep-running`. Release v1 has all calls. v2 works. v3 fails 20% of its calls.
+/// A `trimtab demo --keep-running` process.
+///
+/// Initially, v1 receives all traffic. v2 is healthy, and v3 has a 20% error rate.
 struct Playground {
     demo: Child,
     directory: TempDir,
@@ -133,7 +135,7 @@ impl Playground {
         run(&[arguments, &flags].concat()).json()
     }
 
-    /// Waits until the status of a group has this count above 0.
+    /// Waits for the field named `count` in a group's status to become nonzero.
     fn wait_until_counted(&self, group: &str, count: &str) {
         wait_until(&format!("{count} of {group}"), || {
             let status = self.json(&["status", "catalog"]);
@@ -151,7 +153,7 @@ impl Playground {
 }
 
 impl Drop for Playground {
-    /// After a failed test, the demo would run forever. Its programs end with it.
+    /// Kills the demo, which would otherwise outlive a failed test. Its children exit with it.
     fn drop(&mut self) {
         let _ended_already = self.demo.kill();
         let _ended_already = self.demo.wait();
@@ -159,7 +161,7 @@ impl Drop for Playground {
 }
 
 #[test]
-fn playground_has_callers_and_a_release_that_fails() {
+fn playground_has_traffic_and_a_failing_release() {
     let playground = Playground::start();
     playground.wait_until_counted("v1", "requests");
     playground.json(&["shift", "catalog", "v2=50", "v3=50"]);

@@ -1,5 +1,4 @@
-//! HAProxy, unbound and dig as clients of the DNS port, with the configurations of
-//! docs/guides/dns.md.
+//! Tests DNS with HAProxy, Unbound and dig, using the configurations in `docs/guides/dns.md`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,10 +18,10 @@ use trimtab_tests::registry::Registry;
 use crate::other_protocols::{dns_query, dns_query_tcp, ports};
 use crate::process::{TRIMTAB, read_all};
 
-/// The instances of v1 have ports from this one, and those of v2 from twice this one.
+/// First port for v1's instances. Ports for v2 start at twice this value.
 const FIRST_PORT: u16 = 10_000;
 
-/// The code block of docs/guides/dns.md that begins with `# FILE`.
+/// Returns the code block in `docs/guides/dns.md` that starts with `# {file}`.
 fn documented(file: &str) -> String {
     let page = include_str!("../../../docs/guides/dns.md");
     let (_, rest) = page.split_once(&format!("# {file}\n")).unwrap();
@@ -78,7 +77,7 @@ impl Haproxy {
             .replace("10.0.0.1:7053", catalog.dns())
             .replace("10.0.0.2:7053", catalog.dns())
             .replace("1232", &payload.to_string())
-            // Nothing listens at the addresses of the instances.
+            // Disable health checks, because nothing listens on the instances' ports.
             .replace(" check", "");
         let global = format!(
             "global\n  maxconn 10\n  stats socket {socket}\n\
@@ -102,7 +101,7 @@ impl Haproxy {
         read_all(socket)
     }
 
-    /// The weights of the servers that get requests, by port.
+    /// Returns the weights of the running servers, by port.
     fn weights(&self) -> BTreeMap<u16, u32> {
         let state = self.show("servers state catalog");
         let servers = state.lines().filter_map(|line| {
@@ -113,7 +112,7 @@ impl Haproxy {
         servers.collect()
     }
 
-    /// The number of DNS queries that it has sent to one name server.
+    /// Returns the number of DNS queries that HAProxy has sent to its first name server.
     fn queries(&self) -> u32 {
         let counters = self.show("resolvers");
         let mut lines = counters.lines();
@@ -128,7 +127,7 @@ fn v2_share(weights: &BTreeMap<u16, u32>) -> f64 {
 }
 
 #[test]
-fn haproxy_gets_the_shares_of_the_groups_and_keeps_its_servers() {
+fn haproxy_follows_weights_with_stable_server_set() {
     for (v1, v2, percent) in [(40, 2, 50), (100, 100, 1), (2, 20, 5)] {
         let catalog = Catalog::start(v1, v2, percent);
         for payload in [512, 1_232] {
@@ -150,7 +149,7 @@ fn haproxy_gets_the_shares_of_the_groups_and_keeps_its_servers() {
 }
 
 #[test]
-fn client_gets_the_same_srv_records_each_time_and_more_over_tcp() {
+fn srv_records_are_stable_and_tcp_returns_more() {
     let catalog = Catalog::start(100, 100, 50);
     let (dns, name) = (catalog.dns(), "catalog.trimtab.");
     let few = dns_query(dns, name, RecordType::SRV);
@@ -193,9 +192,9 @@ fn unbound_resolves_a_service_with_a_replica_on_loopback() {
     assert_eq!(ports(&response).len(), 42);
 }
 
-/// dig ignores a response from another address than the one that it asked, as all resolvers do.
+/// Like other resolvers, dig ignores responses that don't come from the address it queried.
 #[test]
-fn replica_on_all_addresses_responds_from_the_address_of_the_query() {
+fn wildcard_listener_responds_from_queried_address() {
     let namespace = [
         "--map-root-user",
         "--net",

@@ -1,5 +1,5 @@
-//! Checks README.md, docs/ and the help texts: all subcommands and flags in commands exist, and
-//! blocks that begin with "```sh run" succeed.
+//! Checks that the commands in `README.md`, `docs/` and `--help` use real subcommands and flags,
+//! and that code blocks tagged `sh run` succeed.
 
 mod help_texts;
 
@@ -15,11 +15,11 @@ use trimtab_tests::process::user_command;
 
 use crate::process::{TRIMTAB, run};
 
-/// The time limit for all runnable blocks of a page together. Only a script that hangs reaches it.
+/// Combined timeout for a page's runnable blocks. Only a hung script should reach it.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(200);
 
 #[test]
-fn commands_in_pages_exist() {
+fn documented_commands_exist() {
     let mut checked = BTreeSet::new();
     for (page, text) in pages() {
         for arguments in shell_lines(&text).iter().flat_map(|line| commands(line)) {
@@ -36,7 +36,7 @@ fn commands_in_pages_exist() {
 
 #[cfg(feature = "full")]
 #[test]
-fn runnable_blocks_of_pages_succeed() {
+fn runnable_doc_blocks_succeed() {
     for (page, text) in pages() {
         let blocks = blocks(&text).filter(|(language, _)| *language == "sh run");
         let script: String = blocks.map(|(_, block)| block).collect();
@@ -58,8 +58,8 @@ fn variables_in_deployment_files_exist() {
     for file in paths.filter(|path| path.is_file()) {
         let text = fs::read_to_string(file).unwrap();
         for rest in text.split("TRIMTAB_").skip(1) {
-            let is_of_name = |letter: &char| letter.is_ascii_uppercase() || *letter == '_';
-            checked.insert(rest.chars().take_while(is_of_name).collect::<String>());
+            let is_name_char = |letter: &char| letter.is_ascii_uppercase() || *letter == '_';
+            checked.insert(rest.chars().take_while(is_name_char).collect::<String>());
         }
     }
     for name in &checked {
@@ -68,22 +68,21 @@ fn variables_in_deployment_files_exist() {
     assert!(checked.len() > 5, "{checked:?}");
 }
 
-/// The error for arguments of `trimtab` with a subcommand or a flag that does not exist.
+/// Returns the usage error if `arguments` include an unknown subcommand or flag.
 fn usage_error(arguments: &str) -> Option<String> {
-    // With `--help`, `trimtab` checks the arguments before it, and runs no command.
+    // Appending `--help` makes `trimtab` parse the arguments without running the command.
     let words: Vec<&str> = arguments.split(' ').chain(["--help"]).collect();
     let output = run(&words).stderr;
-    // Other errors are about values, because texts contain placeholders such as IP:PORT.
+    // Ignore invalid values, because the docs use placeholders such as IP:PORT.
     let errors = ["unrecognized subcommand", "unexpected argument"];
     let is_invalid = errors.iter().any(|error| output.contains(error));
     is_invalid.then(|| format!("trimtab {arguments}\n{output}"))
 }
 
-/// Runs a script in an empty directory, with `trimtab` on PATH. Then kills all processes that the
-/// script started.
+/// Runs a script in an empty directory with `trimtab` on `PATH`, then kills its process group.
 fn run_script(page: &str, script: &str) {
     let directory = tempfile::tempdir().unwrap();
-    // The pages have fixed ports, so the script gets a network of its own.
+    // The docs use fixed ports, so each script runs in its own network namespace.
     let script = &format!("ip link set lo up\n{script}");
     let output = tempfile::NamedTempFile::new().unwrap();
     let bin_dir = Path::new(TRIMTAB).parent().unwrap().display();
@@ -105,14 +104,14 @@ fn run_script(page: &str, script: &str) {
     .spawn()
     .unwrap();
     let status = wait_at_most(SCRIPT_TIMEOUT, || shell.try_wait().unwrap());
-    // This fails if all processes of the group have ended.
+    // The process group may have exited already.
     let _ = kill_process_group(Pid::from_child(&shell), Signal::KILL);
     let output = fs::read_to_string(output.path()).unwrap();
-    let status = status.unwrap_or_else(|| panic!("{page}: takes too long\n{output}"));
+    let status = status.unwrap_or_else(|| panic!("{page}: timed out\n{output}"));
     assert!(status.success(), "{page}: {status}\n{output}");
 }
 
-/// The path and the text of README.md and of each page below docs/.
+/// Returns the path and contents of `README.md` and every page under `docs/`.
 fn pages() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let mut paths = vec![root.join("README.md"), root.join("docs")];
@@ -134,13 +133,13 @@ fn pages() -> Vec<(String, String)> {
     pages
 }
 
-/// The language and the text of each code block of a page.
+/// Returns the language and contents of each code block in a page.
 fn blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
     let blocks = page.split("```").skip(1).step_by(2);
     blocks.filter_map(|block| block.split_once('\n'))
 }
 
-/// The lines of all shell blocks of a page, and its inline code.
+/// Returns a page's shell command lines and inline code spans.
 fn shell_lines(page: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for (language, block) in blocks(page) {
@@ -161,13 +160,13 @@ fn shell_lines(page: &str) -> Vec<String> {
     lines
 }
 
-/// The arguments of each `trimtab` command in a shell line. `$` replaces quoted text.
+/// Returns the arguments to each `trimtab` command in a line, with quoted text replaced by `$`.
 fn commands(line: &str) -> Vec<String> {
-    // For these programs, `trimtab` is the name of a package.
+    // In Cargo and Helm commands, `trimtab` is a package name.
     if line.starts_with("cargo ") || line.starts_with("helm ") {
         return Vec::new();
     }
-    // A script passes further flags in this way.
+    // Drop the extra arguments that wrapper scripts forward.
     let line = line.replace(" \"$@\"", "");
     let line: Vec<&str> = line.split(['\'', '"']).step_by(2).collect();
     let line = format!(" {}", line.join("$"));

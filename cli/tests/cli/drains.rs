@@ -1,4 +1,4 @@
-//! Drains by operators: which processes they apply to, and what these processes log.
+//! Tests which processes an operator's drain applies to, and what those processes log.
 
 use std::fs::{self, File};
 
@@ -12,7 +12,7 @@ use crate::process::{TRIMTAB, start_registry, trimtab};
 const DRAINED: &str = "an operator has drained";
 const UNDRAINED: &str = "no longer drained";
 
-/// Starts a command with its stderr in the file `log`.
+/// Starts a command with stderr redirected to the file `log`.
 fn start(registry: &Registry, arguments: &[&str], log: &str) -> Process {
     let mut command = trimtab(arguments);
     command.env("TRIMTAB_ENDPOINTS", registry.endpoints());
@@ -44,7 +44,7 @@ fn drain_ends_when_its_id_registers_in_another_group() {
 }
 
 #[test]
-fn drained_process_says_so_also_after_a_restart() {
+fn drained_process_logs_drain_even_after_restart() {
     let registry = start_registry();
     let log = registry.temp_path("instance.log");
     let register = ["register", "catalog", "v1", "127.0.0.1:9041", "--id", "a"];
@@ -57,7 +57,7 @@ fn drained_process_says_so_also_after_a_restart() {
     registry.json(&["instance", "drain", "catalog", "a", "--force"]);
     assert_eq!(first.terminate(), Some(0));
 
-    // `trimtab run` shows the log of the client crate. Its program can be any server.
+    // `trimtab run` prints the client crate's logs. Any server will do as the supervised process.
     let (address, data) = (unused_address(), registry.temp_path("program"));
     let run = format!(
         "run --service catalog --group v1 --id a --address {address} -- \

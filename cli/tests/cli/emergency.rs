@@ -1,4 +1,4 @@
-//! The commands of an emergency do no harm when they come late, or mean another release.
+//! Tests that incident response commands are safe when they arrive late or name the wrong release.
 
 use serde_json::{Value, json};
 use trimtab_tests::address::unused_address;
@@ -7,7 +7,7 @@ use trimtab_tests::registry::Registry;
 
 use crate::process::start_registry;
 
-/// The service `catalog` with one instance of each of v1, v2 and v3. v1 has all calls.
+/// A `catalog` service with one instance each in v1, v2 and v3. All traffic initially goes to v1.
 struct Catalog {
     registry: Registry,
     instances: Vec<Process>,
@@ -54,9 +54,9 @@ impl Catalog {
         self.status()["route"]["weights"].take()
     }
 
-    /// Returns the status after the recovery.
+    /// Wipes the registry's data and returns the service's status once it has recovered.
     fn lose_data(&mut self) -> Value {
-        // A replica that stops tells the instances the newest route.
+        // Shut down gracefully, so that the replica sends the latest route to the instances.
         self.registry.stop(1);
         self.registry.lose_data(1);
         self.registry.launch(1);
@@ -76,7 +76,7 @@ fn has_alarm(status: &Value, kind: &str) -> bool {
 }
 
 #[test]
-fn rollback_gives_a_newer_release_no_more_calls_without_force() {
+fn rollback_that_shifts_traffic_to_newer_release_requires_force() {
     let catalog = Catalog::start();
     catalog.ship("v2");
     catalog.expect(0, "canary catalog v3 --share 10%");
@@ -94,7 +94,7 @@ fn rollback_gives_a_newer_release_no_more_calls_without_force() {
 }
 
 #[test]
-fn rollout_of_an_earlier_release_can_be_taken_back() {
+fn rollout_of_older_release_can_be_aborted() {
     let catalog = Catalog::start();
     catalog.ship("v2");
     catalog.expect(0, "rollout start catalog v1 --retry");
@@ -110,12 +110,12 @@ fn rollback_to_suspect_instances_succeeds_with_a_warning() {
     let is_suspect = |status: &Value| status["groups"][0]["suspect"] == 1;
     catalog.registry.until(&["status", "catalog"], is_suspect);
     let warned = catalog.expect(0, "rollback catalog v2").stderr;
-    assert!(warned.contains("0 of its 1 instances"), "{warned}");
+    assert!(warned.contains("0 of 1 instances"), "{warned}");
     assert!(warned.contains("v1 are suspect"), "{warned}");
 }
 
 #[test]
-fn refused_rollback_does_not_offer_the_canary() {
+fn rejected_rollback_does_not_suggest_canary() {
     let mut catalog = Catalog::start();
     catalog.expect(0, "canary catalog v2 --share 25%");
     catalog.instances.remove(0).terminate();
@@ -126,7 +126,7 @@ fn refused_rollback_does_not_offer_the_canary() {
 }
 
 #[test]
-fn canary_has_an_alarm_and_can_be_taken_back_after_the_loss_of_all_data() {
+fn canary_raises_alarm_and_can_be_rolled_back_after_data_loss() {
     let mut catalog = Catalog::start();
     catalog.expect(0, "rollout start catalog v2 --steps 25%");
     let status = catalog.lose_data();
@@ -140,7 +140,7 @@ fn canary_has_an_alarm_and_can_be_taken_back_after_the_loss_of_all_data() {
 }
 
 #[test]
-fn order_of_releases_outlasts_the_loss_of_all_data() {
+fn release_order_survives_data_loss() {
     let mut catalog = Catalog::start();
     catalog.expect(0, "switch catalog v2");
     catalog.expect(0, "shift catalog v1=90 v2=10");
@@ -150,7 +150,7 @@ fn order_of_releases_outlasts_the_loss_of_all_data() {
 }
 
 #[test]
-fn rollout_of_the_stable_release_gives_a_canary_no_more_calls() {
+fn rollout_of_stable_release_cannot_increase_canary_traffic() {
     let catalog = Catalog::start();
     catalog.expect(0, "canary catalog v2 --share 10%");
     catalog.expect_error(1, "rejected", "rollout start catalog v1");
@@ -158,7 +158,7 @@ fn rollout_of_the_stable_release_gives_a_canary_no_more_calls() {
 }
 
 #[test]
-fn rollback_to_a_group_without_instances_does_not_leave_all_calls_to_a_newer_release() {
+fn rollback_to_empty_group_cannot_send_all_traffic_to_newer_release() {
     let mut catalog = Catalog::start();
     catalog.expect(0, "canary catalog v2 --share 50%");
     catalog.expect(0, "shift catalog v1=45 v2=45 v3=10");
@@ -167,7 +167,7 @@ fn rollback_to_a_group_without_instances_does_not_leave_all_calls_to_a_newer_rel
 }
 
 #[test]
-fn abort_without_a_live_rollout_must_name_the_release() {
+fn abort_after_completion_requires_group() {
     let catalog = Catalog::start();
     catalog.ship("v2");
     catalog.expect_error(1, "rejected", "rollout abort catalog");
@@ -180,7 +180,8 @@ fn abort_without_a_live_rollout_must_name_the_release() {
     catalog.expect(0, "rollout abort catalog v2");
     assert_eq!(catalog.weights(), json!({"v1": 10_000}));
 
-    // It is safe to repeat, but it claims no success about a later canary.
+    // Aborting is idempotent, but must not report success while a newer canary is receiving
+    // traffic.
     catalog.expect(0, "rollout abort catalog");
     catalog.expect(0, "canary catalog v3 --share 10% --retry");
     catalog.expect_error(1, "rejected", "rollout abort catalog");
@@ -191,7 +192,7 @@ fn late_command_for_a_replaced_release_changes_nothing() {
     let catalog = Catalog::start();
     catalog.expect(0, "rollout start catalog v2");
     catalog.expect(0, "rollout start catalog v3 --replace");
-    // After a replacement, the leader makes the first step.
+    // After `--replace`, the leader applies the first step asynchronously.
     let before = json!({"v1": 9_900, "v3": 100});
     let has_started = |status: &Value| status["route"]["weights"] == before;
     catalog.registry.until(&["status", "catalog"], has_started);
@@ -206,7 +207,7 @@ fn late_command_for_a_replaced_release_changes_nothing() {
         let rejected = catalog
             .expect_error(1, "rejected", &format!("rollout {verb} catalog v2"))
             .stderr;
-        assert!(rejected.contains("is v3, not v2"), "{rejected}");
+        assert!(rejected.contains("is for v3, not v2"), "{rejected}");
     }
     assert_eq!(catalog.weights(), before);
     catalog.expect(0, "rollout promote catalog v3 --all");
@@ -227,7 +228,7 @@ fn release_stays_rolled_back_after_a_test_with_a_rule() {
 }
 
 #[test]
-fn repeated_request_about_a_source_does_not_undo_a_later_one() {
+fn retried_source_change_does_not_undo_later_change() {
     let catalog = Catalog::start();
     let allow = "source allow catalog east/shop --request-id first";
     catalog.expect(0, allow);

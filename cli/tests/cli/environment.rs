@@ -1,4 +1,4 @@
-//! Commands that run for a long time, with outputs that block and with SIGHUP.
+//! Tests how long-running commands handle blocked output and SIGHUP.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -14,7 +14,7 @@ use trimtab_tests::process::{Process, Signal, log_file, user_command};
 
 use crate::process::{TRIMTAB, run, start_registry};
 
-/// A replica that writes stdout and stderr to one output.
+/// A replica with stdout and stderr redirected to the same destination.
 struct Replica {
     process: Process,
     endpoint: String,
@@ -23,7 +23,7 @@ struct Replica {
 }
 
 impl Replica {
-    /// Starts the replica, and waits until it answers.
+    /// Starts the replica and waits for it to respond.
     fn start(output: impl Into<Stdio>) -> Replica {
         let directory = tempfile::tempdir().unwrap();
         let [endpoint, metrics] = [(); 2].map(|()| unused_address().to_string());
@@ -33,7 +33,7 @@ impl Replica {
         command.arg(directory.path());
         command.env("TRIMTAB_LOG", "info").stderr(output);
         let process = Process::start_with_lines_and_stderr("replica", command);
-        wait_until("an answer of the replica", || {
+        wait_until("the replica to respond", || {
             let done = run(&["services", "--endpoints", &endpoint]);
             (done.code == Some(0)).then_some(())
         });
@@ -56,7 +56,7 @@ impl Replica {
     }
 }
 
-/// Returns the two ends of a full socket. Each write fails until the first end is read.
+/// Returns the reader and writer of a full socket. Writes fail until the reader drains it.
 fn full_socket() -> (UnixStream, UnixStream) {
     let (reader, mut writer) = UnixStream::pair().unwrap();
     writer.set_nonblocking(true).unwrap();
@@ -66,7 +66,7 @@ fn full_socket() -> (UnixStream, UnixStream) {
 }
 
 #[test]
-fn replica_with_a_blocked_output_accepts_changes_and_stops_in_order() {
+fn replica_with_blocked_output_accepts_changes_and_exits_cleanly() {
     let (_reader, writer) = full_socket();
     writer.set_nonblocking(false).unwrap();
     let replica = Replica::start(OwnedFd::from(writer));
@@ -78,13 +78,13 @@ fn replica_with_a_blocked_output_accepts_changes_and_stops_in_order() {
 }
 
 #[test]
-fn lines_that_the_output_refuses_are_counted_in_a_metric_and_a_later_line() {
+fn dropped_log_lines_are_reported_in_metrics_and_log() {
     let (reader, writer) = full_socket();
     let replica = Replica::start(OwnedFd::from(writer));
     wait_until("dropped lines", || {
         replica.dropped_log_lines().filter(|count| *count > 0)
     });
-    // A further line must come after the socket has room again.
+    // Drain the socket, then shut down to make the replica log another line.
     let mut reader = BufReader::with_capacity(1 << 22, reader);
     reader.fill_buf().unwrap();
     assert_eq!(replica.process.terminate(), Some(0));
@@ -103,7 +103,10 @@ fn replica_logs_sighup_and_continues() {
     let done = run(&["services", "--endpoints", &replica.endpoint]);
     assert_eq!(done.code, Some(0));
     assert_eq!(replica.process.terminate(), Some(0));
-    assert!(log().contains("stopping"), "the last lines are written");
+    assert!(
+        log().contains("stopping"),
+        "the log should be flushed on exit"
+    );
 }
 
 #[cfg(target_os = "linux")]

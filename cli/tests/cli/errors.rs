@@ -1,4 +1,4 @@
-//! Exit codes and errors that scripts can distinguish.
+//! Tests the exit codes and error reasons that scripts rely on.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -15,7 +15,7 @@ use trimtab_tests::process::Process;
 use crate::process::{TRIMTAB, run, start_registry, trimtab};
 
 #[test]
-fn an_unreadable_command_line_is_usage() {
+fn invalid_command_line_is_a_usage_error() {
     assert_eq!(run(&["shift", "catalog", "v41"]).code, Some(2));
     assert_eq!(run(&["nonsense"]).code, Some(2));
     assert_eq!(run(&["switch", "catalog"]).code, Some(2));
@@ -23,7 +23,7 @@ fn an_unreadable_command_line_is_usage() {
 }
 
 #[test]
-fn shares_that_do_not_sum_to_100_percent_are_refused_without_a_request() {
+fn shares_not_summing_to_100_percent_are_rejected_locally() {
     let done = run(&["shift", "catalog", "v41=90", "v42=5"]);
     assert_eq!(done.code, Some(2));
     assert_eq!(
@@ -34,7 +34,7 @@ fn shares_that_do_not_sum_to_100_percent_are_refused_without_a_request() {
 }
 
 #[test]
-fn unreachable_registry_is_unavailable_and_named() {
+fn unreachable_registry_error_includes_endpoint() {
     let nowhere = unused_address().to_string();
     let done = run(&["status", "--endpoints", &nowhere, "--timeout", "300ms"]);
     assert_eq!(done.code, Some(3));
@@ -44,7 +44,7 @@ fn unreachable_registry_is_unavailable_and_named() {
 }
 
 #[test]
-fn registry_that_waits_for_founders_is_unavailable_and_names_them() {
+fn bootstrapping_registry_error_lists_missing_replicas() {
     let mut registry = Harness::replicas(3).prepare(TRIMTAB);
     registry.launch(1);
     let address = &registry.address(1);
@@ -65,7 +65,7 @@ fn registry_that_waits_for_founders_is_unavailable_and_names_them() {
 }
 
 #[test]
-fn a_registry_without_a_quorum_is_unavailable() {
+fn registry_without_a_quorum_is_unavailable() {
     let mut registry = Harness::replicas(3)
         .default_election_timeout()
         .spawn(TRIMTAB);
@@ -78,7 +78,7 @@ fn a_registry_without_a_quorum_is_unavailable() {
         .lines()
         .filter(|line| line.starts_with("error:"))
         .collect();
-    let cause = "error: nothing was changed: no quorum: replicas 2, 3 do not answer";
+    let cause = "error: nothing was changed: no quorum: replicas 2, 3 are not responding";
     assert_eq!(reported, [cause], "{}", done.stderr);
     let status = registry
         .run_at(&[1], &["status", "--output", "json"])
@@ -90,7 +90,7 @@ fn a_registry_without_a_quorum_is_unavailable() {
     );
 }
 
-/// The endpoint accepts connections and never answers.
+/// The endpoint accepts connections but never responds.
 #[test]
 fn every_command_gives_up_after_its_timeout() {
     let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -130,8 +130,7 @@ fn every_command_gives_up_after_its_timeout() {
         (command, process, log)
     });
     for (command, mut process, log) in held {
-        // The first request of these commands is the change itself. So the registry may have made
-        // the change.
+        // These commands send the change as their first request, so it may have been applied.
         let may_be_applied = match command {
             ["cluster", what, ..] => matches!(*what, "add" | "transfer"),
             _ => command[0] == "register",
@@ -145,22 +144,22 @@ fn every_command_gives_up_after_its_timeout() {
         let stderr = std::fs::read_to_string(log.path()).unwrap();
         let expected = format!(r#""reason":"{reason}""#);
         assert!(stderr.contains(&expected), "{command:?}: {stderr}");
-        // All commands run at the same time, so the limit is higher than their timeout.
+        // The commands all run concurrently, so allow much longer than their one-second timeout.
         let elapsed = started.elapsed();
         assert!(elapsed < Duration::from_secs(8), "{command:?}: {elapsed:?}");
     }
 }
 
-/// Copies bytes from one connection to another. Drops those for which `is_transient` returns false.
+/// Copies bytes between connections, dropping any chunk for which `filter` returns `false`.
 fn forward(
     mut from: TcpStream,
     mut to: TcpStream,
-    mut is_transient: impl FnMut(&[u8]) -> bool + Send + 'static,
+    mut filter: impl FnMut(&[u8]) -> bool + Send + 'static,
 ) {
     thread::spawn(move || {
         let mut bytes = [0; 65_536];
         while let Ok(read @ 1..) = from.read(&mut bytes) {
-            if is_transient(&bytes[..read]) && to.write_all(&bytes[..read]).is_err() {
+            if filter(&bytes[..read]) && to.write_all(&bytes[..read]).is_err() {
                 return;
             }
         }
@@ -215,7 +214,7 @@ fn change_without_a_response_has_an_unknown_outcome() {
     let error = lost.assert_error(3, "outcome_unknown");
     let hint = error["hints"][0].as_str().unwrap();
     assert!(hint.contains("--request-id deploy-42"), "{hint}");
-    // The registry made the change once. The repeated command does not make it again.
+    // The change was applied, so the retry must not apply it again.
     let again = registry.json(&change);
     let history = registry.json(&["history", "catalog"]);
     assert_eq!(again["revision"], history[0]["revision"]);

@@ -1,5 +1,6 @@
-//! Eureka's API by single requests. `tests/system/acceptance/spring` tests it with real
-//! applications.
+//! Tests the Eureka API with raw HTTP requests.
+//!
+//! See `tests/system/acceptance/spring` for tests with real applications.
 
 mod client;
 mod other_clients;
@@ -12,7 +13,7 @@ use trimtab_tests::registry::Registry;
 use self::client::{Caller, instance, post, register, send, status};
 use crate::process::{TRIMTAB, run, start};
 
-/// A registry in which catalog has v1 on port 1001, and the dark v2 on port 1002.
+/// Starts a registry where `catalog` has an active v1 on port 1001 and a dark v2 on port 1002.
 fn two_releases() -> (Registry, String) {
     let registry = Harness::replicas(1)
         .ports(&["eureka"])
@@ -25,7 +26,7 @@ fn two_releases() -> (Registry, String) {
 }
 
 #[test]
-fn deltas_follow_the_weights_and_a_missed_one_is_noticed() {
+fn deltas_follow_weights_and_missed_delta_forces_full_fetch() {
     let ((registry, address), mut caller) = (two_releases(), Caller::default());
     assert_eq!(caller.poll(&address), Ok(vec![(1001, 1)]));
     registry.json(&["shift", "catalog", "v1=95", "v2=5"]);
@@ -41,7 +42,7 @@ fn deltas_follow_the_weights_and_a_missed_one_is_noticed() {
 }
 
 #[test]
-fn commands_know_a_caller_only_for_the_listed_services() {
+fn eureka_caller_is_tracked_only_for_listed_services() {
     let ((registry, address), mut caller) = (two_releases(), Caller::default());
     let _instances = [("shared-db", "127.0.0.1:1003"), ("other", "127.0.0.1:1004")]
         .map(|(service, at)| registry.register(service, "v1", "a", at));
@@ -57,20 +58,20 @@ fn commands_know_a_caller_only_for_the_listed_services() {
     let warned = registry
         .run(&["policy", "catalog", "--balancing", "consistent-hash"])
         .stderr;
-    assert!(warned.contains("not obeyed by Eureka"), "{warned}");
+    assert!(warned.contains("not honored by Eureka"), "{warned}");
 
     registry.json(&["switch", "catalog", "v2"]);
     let teardown = || registry.run(&["teardown", "catalog", "v1"]);
-    assert!(teardown().stderr.contains("have not confirmed"));
+    assert!(teardown().stderr.contains("haven't acked"));
     let done = wait_until("the ack", || {
         caller.poll(&address).unwrap();
         Some(teardown()).filter(|done| done.code == Some(0))
     });
-    assert!(done.stderr.contains("Stop them yourself") && !done.stdout.contains("told"));
+    assert!(done.stderr.contains("manually") && !done.stdout.contains("told"));
 }
 
 #[test]
-fn keepalive_asks_for_a_registration_only_if_the_registry_lacks_a_change() {
+fn keepalive_requests_reregistration_only_when_out_of_date() {
     let (_registry, address) = two_releases();
     let renew = |id, state, time| {
         status(
@@ -94,7 +95,7 @@ fn keepalive_asks_for_a_registration_only_if_the_registry_lacks_a_change() {
 }
 
 #[test]
-fn status_drains_one_process_and_leaves_the_drain_of_an_operator() {
+fn status_override_is_per_process_and_cannot_clear_operator_drain() {
     let (registry, address) = two_releases();
     let is_drained = || {
         send(&address, "GET /CATALOG/host:1002", "", "")
@@ -121,7 +122,7 @@ fn status_drains_one_process_and_leaves_the_drain_of_an_operator() {
 }
 
 #[test]
-fn bad_input_names_its_field_and_changes_nothing() {
+fn invalid_registration_reports_field_and_changes_nothing() {
     let (registry, address) = two_releases();
     let revision = || {
         registry.json(&["resolve", "catalog"])["revision"]
@@ -164,7 +165,7 @@ fn bad_input_names_its_field_and_changes_nothing() {
 }
 
 #[test]
-fn after_a_loss_of_data_callers_keep_their_list_and_the_oldest_release_gets_all_calls() {
+fn data_loss_preserves_cached_lists_and_routes_to_oldest_release() {
     let ((mut registry, address), mut running) = (two_releases(), Caller::default());
     running.poll(&address).unwrap();
     for order in [[("v2", 1002), ("v1", 1001)], [("v1", 1001), ("v2", 1002)]] {
@@ -189,7 +190,7 @@ fn after_a_loss_of_data_callers_keep_their_list_and_the_oldest_release_gets_all_
 }
 
 #[test]
-fn client_without_tls_reaches_only_the_named_services_and_its_own_kind_of_instances() {
+fn plaintext_client_is_limited_to_allowed_services_and_plaintext_instances() {
     let flags = ["--eureka-plaintext=cat*", "--eureka-export=*"];
     let harness = Harness::replicas(1).tls().ports(&["eureka"]);
     let registry = harness.flags(&flags).spawn(TRIMTAB);
@@ -238,7 +239,7 @@ fn client_without_tls_reaches_only_the_named_services_and_its_own_kind_of_instan
 }
 
 #[test]
-fn old_eureka_that_hangs_delays_no_request_and_raises_an_alarm() {
+fn hung_upstream_eureka_raises_alarm_without_delaying_requests() {
     let old = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let bridge = format!(
         "--eureka-bridge=http://user:secret@{}/eureka",
@@ -249,7 +250,7 @@ fn old_eureka_that_hangs_delays_no_request_and_raises_an_alarm() {
         .flags(&[&bridge, "--eureka-import=*"])
         .spawn(TRIMTAB);
     let address = registry.port(1, "eureka").to_owned();
-    // If each waited for the time limit of the bridge, the test would not end in time.
+    // The test would time out if each registration waited for the bridge.
     (1_001..=1_100).for_each(|port| register(&address, &instance("catalog", "v1", port)));
     assert_eq!(Caller::default().poll(&address).unwrap().len(), 100);
     let printed = wait_until("the alarm", || {
@@ -260,7 +261,7 @@ fn old_eureka_that_hangs_delays_no_request_and_raises_an_alarm() {
 }
 
 #[test]
-fn new_caller_does_not_count_for_one_that_has_lost_its_replica() {
+fn new_caller_is_not_mistaken_for_reconnected_caller() {
     let (mut registry, address) = two_releases();
     let mut lost = Caller::default();
     lost.poll(&address).unwrap();
@@ -278,6 +279,6 @@ fn new_caller_does_not_count_for_one_that_has_lost_its_replica() {
     registry.until(&["status", "catalog"], |status| {
         status["alarms"]
             .to_string()
-            .contains("cannot be told from new ones")
+            .contains("distinguished from new ones")
     });
 }

@@ -1,4 +1,4 @@
-//! Changes while replicas crash or hang.
+//! Tests route changes while replicas crash or hang.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use crate::process::{TRIMTAB, start, start_registry};
 /// Instance addresses for tests without callers.
 pub(crate) const UNREACHABLE: [&str; 2] = ["127.0.0.1:9001", "127.0.0.1:9002"];
 
-/// Registers one instance of v41 and one of v42 in `catalog`, through the replicas `ids`.
+/// Registers one `catalog` instance each for v41 and v42, using the given replicas.
 pub(crate) fn register(registry: &Registry, ids: &[u64], addresses: [&str; 2]) -> Vec<Process> {
     let endpoints = registry.endpoints_for(ids);
     let instances = [("v41", addresses[0]), ("v42", addresses[1])];
@@ -31,14 +31,14 @@ pub(crate) fn register(registry: &Registry, ids: &[u64], addresses: [&str; 2]) -
 }
 
 #[test]
-fn change_is_confirmed_by_all_callers_after_a_follower_crashed() {
+fn all_callers_ack_change_after_follower_crash() {
     let mut registry = Harness::replicas(3).spawn(TRIMTAB);
     let faulty = registry.others(&[registry.leader()])[0];
     let others = registry.others(&[faulty]);
     let instances = ["v41", "v42"].map(|group| Instance::start(group, group));
     let addresses = instances.each_ref().map(Instance::address);
     let _registered = register(&registry, &others, addresses.each_ref().map(String::as_str));
-    // Some callers watch through the replica that crashes.
+    // Use enough callers that some connect to the replica that will crash.
     let runtime = Runtime::new().unwrap();
     let endpoints = registry.endpoints_for(&[1, 2, 3]);
     let callers = [(); 8].map(|()| {
@@ -62,15 +62,14 @@ fn changes_succeed_right_after_the_leader_froze() {
         .default_election_timeout()
         .spawn(TRIMTAB);
     let _instances = register(&registry, &[1, 2, 3], UNREACHABLE);
-    // The position of the frozen leader in `--endpoints`: second, then first.
+    // List the frozen leader second in `--endpoints`, and then first.
     for (position, group) in [(1, "v42"), (0, "v41")] {
         let frozen = registry.leader();
         let mut ids = registry.others(&[frozen]);
         ids.insert(position, frozen);
         registry.freeze(frozen);
         let started = Instant::now();
-        // `--force`, because an instance that used the previously frozen replica may be SUSPECT for
-        // a short time.
+        // Use `--force`, because an instance on the previously frozen replica may still be suspect.
         let done = registry.run_at(&ids, &["switch", "catalog", group, "--no-wait", "--force"]);
         let elapsed = started.elapsed();
         registry.thaw(frozen);
@@ -84,7 +83,7 @@ fn changes_succeed_right_after_the_leader_froze() {
 }
 
 #[test]
-fn follower_hands_a_change_to_the_next_leader_when_the_old_one_froze() {
+fn follower_forwards_change_to_new_leader_when_old_one_freezes() {
     let registry = Harness::replicas(3)
         .default_election_timeout()
         .spawn(TRIMTAB);
@@ -104,9 +103,9 @@ fn follower_hands_a_change_to_the_next_leader_when_the_old_one_froze() {
     assert_eq!(applied.changes.len(), 1);
 }
 
-/// By default, a change tries for 30 seconds.
+/// Changes are retried for 30 seconds by default.
 #[test]
-fn change_waits_for_a_quorum_that_is_away_for_a_moment() {
+fn change_survives_brief_quorum_loss() {
     let mut registry = Harness::replicas(3)
         .default_election_timeout()
         .spawn(TRIMTAB);
@@ -125,7 +124,7 @@ fn change_waits_for_a_quorum_that_is_away_for_a_moment() {
 }
 
 #[test]
-fn callers_from_before_a_restart_are_waited_for() {
+fn change_waits_for_callers_to_reconnect_after_restart() {
     let mut registry = start_registry();
     let instances = ["v41", "v42"].map(|group| Instance::start(group, group));
     let _registered = [("v41", &instances[0]), ("v42", &instances[1])]

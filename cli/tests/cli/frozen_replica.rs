@@ -1,5 +1,6 @@
-//! Replicas that hang, for example because their machine was suspended. Live instances stay
-//! registered, and no replica shows an old view as current.
+//! Tests replicas that freeze, as they would on a suspended machine.
+//!
+//! Live instances must stay registered, and a stale view must never be reported as current.
 
 use std::time::Duration;
 
@@ -21,12 +22,11 @@ use trimtab_tests::registry::Registry;
 
 use crate::process::TRIMTAB;
 
-/// How long the replica is stopped. Longer than the TTL (3 s) plus the longest mass-expiry hold (1
-/// s).
+/// How long the replica is frozen. Exceeds the 3 s TTL plus the 1 s mass-expiry hold.
 const PAUSE: Duration = Duration::from_secs(5);
 
 #[test]
-fn instances_with_keepalives_stay_after_the_replica_was_frozen() {
+fn live_instances_survive_replica_freeze() {
     let registry = Harness::replicas(1)
         .flags(&["--mass-expiry-hold", "1s"])
         .spawn(TRIMTAB);
@@ -57,8 +57,7 @@ fn instances_with_keepalives_stay_after_the_replica_was_frozen() {
     std::thread::sleep(PAUSE);
     registry.thaw(1);
 
-    // The registry removes the dead instance. During the pause, the leases of the other instances
-    // could have expired too.
+    // Every lease outlived its TTL during the freeze, but only the dead instance should be removed.
     let after = registry.until(&["status", "catalog"], |status| {
         ready(status).len() == 4 && status["instances"].as_array().unwrap().len() == 4
     });
@@ -66,10 +65,10 @@ fn instances_with_keepalives_stay_after_the_replica_was_frozen() {
         .into_iter()
         .filter(|(id, _)| id != "dead")
         .collect();
-    assert_eq!(ready(&after), before, "the same leases");
+    assert_eq!(ready(&after), before, "leases should be unchanged");
 }
 
-/// The ids and leases of all READY instances.
+/// Returns the ID and lease of each ready instance.
 fn ready(status: &Value) -> Vec<(String, u64)> {
     let instances = status["instances"].as_array().cloned().unwrap_or_default();
     instances
@@ -89,7 +88,7 @@ fn channel(registry: &Registry, id: u64) -> Channel {
     endpoint.unwrap().connect_lazy()
 }
 
-/// Waits until one of these replicas reports that it is the leader. Returns its id.
+/// Waits for one of `ids` to report itself as the leader, and returns its ID.
 async fn leader_among(registry: &Registry, ids: &[u64]) -> u64 {
     let introduce = IdentifyRequest::default();
     let mut peers: Vec<_> = ids
@@ -127,7 +126,8 @@ async fn try_register(
         service: "catalog".into(),
         instance: Some(Instance {
             id: format!("instance-of-{group}"),
-            // An instance without keepalives is removed when another one takes its address.
+            // Use distinct addresses, since reusing one evicts an instance that sends no
+            // keepalives.
             address: format!("127.0.0.1:{}", group.trim_start_matches('v')),
             group,
             ..Instance::default()
@@ -146,7 +146,7 @@ async fn try_register(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn result_of_a_change_through_a_follower_is_known_while_the_leader_stands_still() {
+async fn forwarded_change_has_known_outcome_while_leader_is_frozen() {
     let registry = Harness::replicas(3)
         .default_election_timeout()
         .spawn(TRIMTAB);
@@ -156,15 +156,15 @@ async fn result_of_a_change_through_a_follower_is_known_while_the_leader_stands_
     let register = |group: &str| try_register(&registry, through, group.to_owned());
     let (first, second, third) = tokio::join!(register("v1"), register("v2"), register("v3"));
     for status in [first, second, third].into_iter().filter_map(Result::err) {
-        // UNAVAILABLE: the change was not made. On a busy machine, an election can take longer than
-        // a request waits.
+        // On a busy machine, the election can outlast the request. `UNAVAILABLE` is acceptable
+        // because it guarantees that the change wasn't applied.
         assert_eq!(status.code(), Code::Unavailable, "{status}");
     }
     registry.thaw(leader);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keepalive_through_follower_reaches_next_leader_while_the_old_one_stands_still() {
+async fn forwarded_keepalive_reaches_new_leader_while_old_one_is_frozen() {
     let registry = Harness::replicas(3)
         .default_election_timeout()
         .spawn(TRIMTAB);
@@ -202,7 +202,7 @@ async fn keepalive_through_follower_reaches_next_leader_while_the_old_one_stands
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leader_that_wakes_up_does_not_show_old_view_as_fresh() {
+async fn resumed_leader_does_not_report_stale_view_as_current() {
     let registry = Harness::replicas(3)
         .default_election_timeout()
         .spawn(TRIMTAB);
@@ -229,7 +229,7 @@ async fn leader_that_wakes_up_does_not_show_old_view_as_fresh() {
         let switched = registry.run_at(&[next], &switch);
         let revision = switched.json()["revision"].as_u64().unwrap();
 
-        // The requests wait in the sockets of the old leader until it runs again.
+        // These requests sit in the old leader's socket buffers until it resumes.
         let requested = callers.into_iter().enumerate().map(|(number, mut caller)| {
             let request = call(number % 4 == 0);
             tokio::spawn(async move { caller.resolve(request).await })

@@ -1,12 +1,13 @@
-//! Golden files: the output that scripts depend on. Placeholders replace values that differ between
-//! runs.
+//! Golden file checks for output that scripts depend on.
+//!
+//! Values that vary between runs are replaced with placeholders.
 
 use std::fs;
 use std::path::PathBuf;
 
 use serde_json::Value;
 
-/// JSON fields whose numbers differ between runs.
+/// Numeric JSON fields that vary between runs.
 const NUMBERS: &[&str] = &[
     "revision",
     "route_revision",
@@ -33,7 +34,7 @@ const NUMBERS: &[&str] = &[
     "snapshot_bytes",
 ];
 
-/// JSON fields whose strings differ between runs.
+/// String JSON fields that vary between runs.
 const TEXTS: &[&str] = &[
     "at",
     "actor",
@@ -65,7 +66,7 @@ pub(crate) fn check(name: &str, actual: &str) {
     );
 }
 
-/// As [`check`], for JSON. Placeholders replace the fields in [`NUMBERS`] and [`TEXTS`].
+/// Like [`check`], but replaces the JSON fields in [`NUMBERS`] and [`TEXTS`] with placeholders.
 pub(crate) fn check_json(name: &str, actual: &Value) {
     let mut actual = actual.clone();
     normalize(&mut actual);

@@ -1,25 +1,27 @@
-//! Generates the reference of the commands, and checks the man pages and the completions.
+//! Generates the command and exit code references, and checks the man pages and shell completions.
 
 use std::fs;
 
 use crate::golden;
 use crate::process::run;
 
-/// From the directory of the golden files.
+/// Path to the reference docs, relative to the golden directory.
 const REFERENCE: &str = "../../../../docs/reference";
 
 const COMMANDS: &str = "# Commands
 
-Generated from `--help`. Each command also takes the [global options](#global-options). `[env: NAME]` is the variable of a flag.
+This page is generated from each command's `--help` output. All commands also accept the
+[global options](#global-options). Flags marked `[env: NAME]` can be set with that environment
+variable.
 ";
 
 const EXIT_CODES: &str = "# Exit codes
 
-The exit code tells a script what to do next. The tables are generated from `trimtab exit-codes`,
-with the error reasons in parentheses. For recovery steps, see
-[In an emergency](../guides/incident-response.md).
+Scripts can use the exit code to decide whether to continue, retry or stop. These tables are
+generated from `trimtab exit-codes` and show the matching JSON error reasons in parentheses. For
+recovery steps, see the [incident response guide](../guides/incident-response.md).
 
-| code | meaning |
+| Code | Meaning |
 |---|---|
 ";
 
@@ -46,7 +48,7 @@ extracts its reason:
 A command line that can't be parsed is always reported as text, with exit code 2.
 "#;
 
-/// The commands that a help text lists before its options.
+/// Returns the subcommands listed in a command's help.
 fn subcommands(help: &str) -> Vec<&str> {
     let sections = help
         .split("\n\n")
@@ -57,7 +59,7 @@ fn subcommands(help: &str) -> Vec<&str> {
     let lines = lists.flat_map(str::lines);
     let names = lines.flat_map(|line| match line.strip_prefix("  ") {
         Some(described) => Vec::from_iter(described.split(' ').next()),
-        // The help of `trimtab` itself has lines such as "Inspect:  services, history".
+        // The top-level help groups commands into lines such as "Inspect:  services, history".
         None => Vec::from_iter(
             line.split(":  ")
                 .skip(1)
@@ -67,7 +69,7 @@ fn subcommands(help: &str) -> Vec<&str> {
     names.filter(|name| !["", "help"].contains(name)).collect()
 }
 
-/// The name and the help text of each command, beginning with `trimtab` itself.
+/// Returns every command's name and help text, starting with `trimtab` itself.
 pub(crate) fn texts() -> Vec<(String, String)> {
     let (mut texts, mut left) = (Vec::new(), vec!["trimtab".to_owned()]);
     while let Some(name) = left.pop() {
@@ -81,7 +83,7 @@ pub(crate) fn texts() -> Vec<(String, String)> {
 }
 
 #[test]
-fn reference_has_the_help_of_every_command() {
+fn command_reference_is_up_to_date() {
     let mut page = COMMANDS.to_owned();
     for (name, help) in texts() {
         let sections = help.trim_end().split("\n\n");
@@ -101,7 +103,7 @@ fn reference_has_the_help_of_every_command() {
 }
 
 #[test]
-fn help_fits_a_screen_and_names_every_command() {
+fn help_fits_one_screen_and_lists_every_command() {
     let help = run(&["--help"]).stdout;
     assert!(help.lines().count() <= 24, "{help}");
     assert!(help.lines().all(|line| line.len() <= 80), "{help}");
@@ -121,14 +123,14 @@ fn help_fits_a_screen_and_names_every_command() {
 }
 
 #[test]
-fn reference_has_the_exit_codes() {
+fn exit_code_reference_is_up_to_date() {
     // Join wrapped lines, so that each exit code becomes one table row.
     let codes = run(&["exit-codes"]).stdout.replace("\n     ", " ");
     let mut page = EXIT_CODES.to_owned();
     for line in codes.lines().skip(1) {
         page += &match line.strip_prefix("  ").and_then(|row| row.split_once(' ')) {
             Some((code, meaning)) => format!("| {code} | {} |\n", meaning.trim()),
-            None => format!("\ntrimtab {line}:\n\n| code | meaning |\n|---|---|\n"),
+            None => format!("\ntrimtab {line}:\n\n| Code | Meaning |\n|---|---|\n"),
         };
     }
     page += EXIT_CODES_FOOTER;
@@ -136,7 +138,7 @@ fn reference_has_the_exit_codes() {
 }
 
 #[test]
-fn completions_are_scripts_for_each_shell() {
+fn completions_are_generated_for_each_shell() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = run(&["completions", shell]);
         assert_eq!(script.code, Some(0));

@@ -1,4 +1,4 @@
-//! Changes wait for callers that hang, and name them, until the process of the caller ends.
+//! Tests that changes wait for hung callers, and identify them, until their processes exit.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -16,8 +16,10 @@ use trimtab_tests::registry::Registry;
 
 use crate::process::{TRIMTAB, run, start_registry};
 
-/// The timeout of `switch --wait`. An earlier version disconnected a hung caller after 12 seconds.
-/// Then the command succeeded although the caller still used the old route.
+/// Timeout for `switch --wait`.
+///
+/// This guards against a regression where hung callers were disconnected after 12 seconds, which
+/// let the command succeed while they still used the old route.
 const HANG_DURATION: &str = "16s";
 
 fn releases(registry: &Registry) -> (Vec<Instance>, Vec<Process>) {
@@ -36,8 +38,7 @@ fn caller(registry: &Registry, name: &str) -> Process {
     registry.start_command(&caller)
 }
 
-/// An xDS client that hangs: its connection is open, but its runtime does not run after this
-/// function.
+/// Connects an xDS client that then hangs, because nothing drives the returned runtime.
 pub(crate) fn hung_xds_client(address: &str, node_id: &str) -> Runtime {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let request = |kind: &str| DiscoveryRequest {
@@ -63,20 +64,20 @@ pub(crate) fn hung_xds_client(address: &str, node_id: &str) -> Runtime {
         let second = request("route.v3.RouteConfiguration");
         requests.send(second).await.unwrap();
         responses.message().await.unwrap().expect("a route");
-        // If they were dropped, the client would end the stream.
+        // Leak both halves to keep the stream open.
         std::mem::forget((requests, responses));
     });
     runtime
 }
 
 #[test]
-fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
+fn hung_callers_block_wait_and_are_listed_until_they_exit() {
     let registry = Harness::replicas(1).ports(&["xds"]).spawn(TRIMTAB);
     let _releases = releases(&registry);
     let hung = caller(&registry, "web-1");
     let _healthy = caller(&registry, "web-2");
     let hung_xds = hung_xds_client(registry.port(1, "xds"), "edge-9");
-    // The xDS client never confirms. A caller is counted before its first ack, so wait for that.
+    // Callers are counted before their first ack, so wait for that too. The xDS client never acks.
     registry.until(&["status", "catalog"], |status| {
         status["callers"] == 3 && status["callers_confirmed"] == 2
     });
@@ -107,7 +108,7 @@ fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
     let rejected = registry.run(&[&teardown[..], &["--output=json"]].concat());
     rejected.assert_error(3, "not_ready");
 
-    // This kills the caller and drops the xDS client. Both connections close.
+    // Close both hung connections.
     drop((hung, hung_xds));
     let switched = registry.run(&["switch", "catalog", "v42", "--wait"]);
     assert_eq!(switched.code, Some(0), "{}", switched.stderr);
@@ -144,7 +145,7 @@ fn replaced_change_is_reported_while_a_caller_hangs() {
     );
     assert_eq!(reported.code, Some(1), "{}", reported.stderr);
     assert!(
-        reported.stderr.contains("is replaced by"),
+        reported.stderr.contains("then replaced by"),
         "{}",
         reported.stderr
     );

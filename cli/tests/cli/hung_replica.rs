@@ -1,5 +1,4 @@
-//! A follower that hung processes old requests when it runs again. They must not undo newer
-//! changes.
+//! Tests that requests queued on a hung follower can't undo newer changes when it resumes.
 
 use std::future::Future;
 
@@ -59,7 +58,7 @@ fn drain(id: &str, options: ChangeOptions) -> AdjustInstanceRequest {
 }
 
 #[test]
-fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
+fn resumed_follower_does_not_reapply_reverted_changes() {
     let registry = Harness::replicas(3).spawn(TRIMTAB);
     let all = registry.endpoints();
     let instances = [
@@ -102,8 +101,8 @@ fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
             client.shift(requested).await
         })
     };
-    // The first attempts of three commands. Two of the commands then succeed at other replicas,
-    // with the same request id. The command `given-up` makes no second attempt.
+    // Queue three commands' first attempts on the hung follower. All but `given-up` are then
+    // retried on other replicas with the same request ID.
     let responded = hangs(switch("v42", options("deploy-42")));
     let given_up = hangs(switch("v42", options("given-up")));
     let drained = drain("a1", options("drain-a1"));
@@ -114,7 +113,7 @@ fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
     let again = ["switch", "catalog", "v42", "--request-id", "deploy-42"];
     let again = call(&again, &all);
     assert!(
-        again.stderr.contains("like this already"),
+        again.stderr.contains("already up to date"),
         "{}",
         again.stderr
     );

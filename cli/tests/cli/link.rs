@@ -1,4 +1,4 @@
-//! Tests of `trimtab link` between two registries.
+//! Tests for `trimtab link`, using two registries.
 
 use rustix::process::Signal;
 use serde_json::Value;
@@ -22,7 +22,7 @@ fn link(into: &Registry, region: &str, from: &Registry) -> Process {
     into.start_command(&["link", region, "--from", &from.endpoints()])
 }
 
-/// Waits until the imported instances are exactly these.
+/// Waits for the imported instances to match `ids` exactly.
 fn wait_until_imported(registry: &Registry, ids: &[&str]) {
     registry.until(&["resolve", "cart"], |view| {
         let all = view["instances"]
@@ -44,7 +44,7 @@ fn has_alarm(status: &Value, kind: &str) -> bool {
 }
 
 #[test]
-fn remote_group_has_the_control_of_the_other_region_and_never_gets_weight() {
+fn remote_group_imports_control_and_cannot_be_given_weight() {
     let (east, west) = (start_registry(), start_registry());
     let _remote = ["v1", "v2"].map(|group| server(&west, group));
     let [old, new] = ["v1", "v2"].map(|group| server(&east, group));
@@ -73,7 +73,7 @@ fn remote_group_has_the_control_of_the_other_region_and_never_gets_weight() {
     east.until(&["status", "cart"], |status| {
         has_alarm(status, "failed_over")
     });
-    // The other region ships while it has these calls.
+    // The remote region deploys a new release while it's serving the failover traffic.
     west.json(&["switch", "cart", "v2", "--wait"]);
     wait_until_imported(&east, &["link.west.v2-0"]);
     east.json(&["policy", "cart", "--fallback", "none"]);
@@ -81,7 +81,10 @@ fn remote_group_has_the_control_of_the_other_region_and_never_gets_weight() {
         has_alarm(status, "service_down")
     });
     let checked = east.run(&["check", "cart"]).stdout;
-    assert!(checked.contains("the policy of cart forbids"), "{checked}");
+    assert!(
+        checked.contains("the policy for cart does not allow failover"),
+        "{checked}"
+    );
 
     let _returned = ["v1", "v2"].map(|group| server(&east, group));
     east.json(&["rollback", "cart"]);
@@ -92,7 +95,7 @@ fn remote_group_has_the_control_of_the_other_region_and_never_gets_weight() {
 }
 
 #[test]
-fn regions_with_links_in_both_directions_do_not_wait_for_each_other() {
+fn bidirectional_links_do_not_deadlock() {
     let (east, west) = (start_registry(), start_registry());
     let _servers = [&east, &west].map(|registry| ["v1", "v2"].map(|group| server(registry, group)));
     let links = [link(&east, "west", &west), link(&west, "east", &east)];
@@ -106,13 +109,13 @@ fn regions_with_links_in_both_directions_do_not_wait_for_each_other() {
     wait_until_imported(&east, &["link.west.v2-0"]);
     wait_until_imported(&west, &["link.east.v2-0"]);
 
-    // A frozen link looks like a network that drops all packets.
+    // Freezing the links simulates a network that drops all packets.
     links.iter().for_each(|link| link.signal(Signal::STOP));
     let done = west.run(&["rollback", "cart", "v2", "--wait", "--timeout=1m"]);
     assert_eq!(done.code, Some(0), "{}", done.stderr);
     assert!(
         (done.stdout + &done.stderr).contains("link.west"),
-        "the link is not named"
+        "output should mention the link"
     );
     east.until(&["status", "cart"], |status| {
         has_alarm(status, "failover_unavailable")
@@ -126,7 +129,7 @@ fn regions_with_links_in_both_directions_do_not_wait_for_each_other() {
 }
 
 #[test]
-fn link_creates_no_service_and_needs_an_operator() {
+fn link_requires_existing_service_and_operator_approval() {
     let (east, west) = (start_registry(), start_registry());
     let _remote = server(&west, "v1");
     let _link = link(&east, "west", &west);
@@ -156,7 +159,7 @@ fn link_imports_the_next_release_if_the_oldest_one_is_down() {
 }
 
 #[test]
-fn link_follows_the_services_that_allow_it_and_has_an_alarm_until_then() {
+fn newly_allowed_service_has_alarm_until_link_imports_it() {
     let (east, west) = (start_registry(), start_registry());
     let _local = server(&east, "v7");
     let _link = east.start_command(&["link", "west", "--from", &west.endpoints()]);
@@ -184,19 +187,19 @@ fn link_follows_the_services_that_allow_it_and_has_an_alarm_until_then() {
 }
 
 #[test]
-fn link_refuses_its_own_registry() {
+fn link_rejects_its_own_registry() {
     let east = start_registry();
     let rejected = east.run(&["link", "west", "--from", &east.endpoints()]);
     assert_eq!(rejected.code, Some(2), "{}", rejected.stderr);
     assert!(
-        rejected.stderr.contains("registry of this region"),
+        rejected.stderr.contains("points to the local registry"),
         "{}",
         rejected.stderr
     );
 }
 
 #[test]
-fn instance_with_a_local_address_is_left_out() {
+fn remote_instance_with_local_address_is_not_imported() {
     let (east, west) = (start_registry(), start_registry());
     let _local = east.register("cart", "v1", "a", "127.0.0.1:9");
     let _remote = [
@@ -213,7 +216,7 @@ fn instance_with_a_local_address_is_left_out() {
 }
 
 #[test]
-fn during_a_failover_a_rollout_waits_a_rollback_works_and_the_link_stays() {
+fn failover_delays_rollout_allows_rollback_and_blocks_link_removal() {
     let (east, west) = (start_registry(), start_registry());
     let _remote = server(&west, "v1");
     let [old, _bad, _fix] = ["v7", "v8", "v9"].map(|group| server(&east, group));
@@ -224,7 +227,7 @@ fn during_a_failover_a_rollout_waits_a_rollback_works_and_the_link_stays() {
     assert_eq!(old.terminate(), Some(0));
 
     let rolled_back = east.json(&["rollback", "cart", "v8"]).to_string();
-    let warning = "the calls go to another region until an instance of v7 is ready";
+    let warning = "traffic will fail over to another region until v7 has a ready instance";
     assert!(rolled_back.contains(warning), "{rolled_back}");
     assert!(has_alarm(&east.json(&["status", "cart"]), "failed_over"));
     let rejected = east.run(&["source", "deny", "cart", "link.west", "--output=json"]);
@@ -249,7 +252,7 @@ fn during_a_failover_a_rollout_waits_a_rollback_works_and_the_link_stays() {
 
 #[cfg(feature = "full")]
 #[test]
-fn teardown_does_not_wait_long_for_a_link_that_is_cut_off() {
+fn partitioned_link_does_not_block_teardown() {
     let (east, west) = (start_registry(), start_registry());
     let _remote = ["v1", "v2"].map(|group| server(&west, group));
     let _local = server(&east, "v7");
@@ -265,7 +268,7 @@ fn teardown_does_not_wait_long_for_a_link_that_is_cut_off() {
 }
 
 #[test]
-fn standby_copy_does_not_confirm_what_the_active_one_has_not_written() {
+fn standby_link_does_not_ack_before_importing() {
     let (east, west) = (start_registry(), start_registry());
     let _remote = ["v1", "v2"].map(|group| server(&west, group));
     let here = server(&east, "v7");
@@ -279,7 +282,7 @@ fn standby_copy_does_not_confirm_what_the_active_one_has_not_written() {
 
     active.signal(Signal::STOP);
     west.json(&["switch", "cart", "v2"]);
-    // Only the standby copy can confirm, and it must first have taken over.
+    // Only the standby link can ack now, and it must take over before it does.
     west.until(&["status", "cart"], |status| {
         status["callers_confirmed"].as_u64() >= Some(1)
     });
@@ -288,10 +291,10 @@ fn standby_copy_does_not_confirm_what_the_active_one_has_not_written() {
 }
 
 #[test]
-fn caller_that_hangs_delays_the_confirmation_of_a_link_but_not_its_imports() {
+fn hung_caller_delays_link_acks_but_not_imports() {
     let (east, west) = (start_registry(), start_registry());
     let _remote = ["v1", "v2", "v3"].map(|group| server(&west, group));
-    // The dark group is ready, but the policy sends the calls to the other region.
+    // The dark group is ready, but this policy makes traffic fail over to the other region instead.
     let [live, _dark] = ["v7", "v8"].map(|group| server(&east, group));
     east.json(&["policy", "cart", "--fallback", "standby"]);
     let _link = link(&east, "west", &west);
@@ -320,7 +323,7 @@ fn caller_that_hangs_delays_the_confirmation_of_a_link_but_not_its_imports() {
 }
 
 #[test]
-fn certificate_of_a_link_can_import_and_can_change_no_route() {
+fn link_certificate_can_import_but_cannot_change_routes() {
     const ROLE: &str = "source/link.west";
     let mut east = Harness::replicas(1).tls().spawn(TRIMTAB);
     let certificates = east.certificates().with_same_ca();

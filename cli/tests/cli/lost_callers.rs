@@ -1,4 +1,4 @@
-//! Commands wait for the xDS callers of a replica that hangs, and say how to end that.
+//! Tests that commands wait for a hung replica's xDS callers and explain how to unblock them.
 
 use std::net::TcpStream;
 
@@ -10,7 +10,7 @@ use crate::failing_replica::{UNREACHABLE, register};
 use crate::hung_caller::hung_xds_client;
 use crate::process::TRIMTAB;
 
-/// The tests of `LostCallers` show that the wait lasts for minutes.
+/// The full wait takes minutes, so its duration is covered by the `LostCallers` unit tests.
 #[test]
 fn no_command_succeeds_while_an_xds_caller_may_be_on_a_hung_replica() {
     let mut registry = Harness::replicas(3).ports(&["xds"]).spawn(TRIMTAB);
@@ -20,8 +20,8 @@ fn no_command_succeeds_while_an_xds_caller_may_be_on_a_hung_replica() {
     let others = registry.others(&[hung]);
     let run = |arguments: &[&str]| registry.run_at(&others, arguments);
 
-    // The file of the leader has the number of all callers that are like its own. So its own caller
-    // shows when it has learned of the other one.
+    // The leader's callers file only records cluster-wide counts for the kinds of caller that it
+    // serves. Connect an identical caller to the leader to see when it learns about the follower's.
     let [_stays, marker] = [hung, leader].map(|id| {
         let address = registry.port(id, "xds");
         wait_until("the xDS port", || TcpStream::connect(address).ok());
@@ -34,7 +34,7 @@ fn no_command_succeeds_while_an_xds_caller_may_be_on_a_hung_replica() {
     });
     drop(marker);
     registry.freeze(hung);
-    let advice = format!("kill the process of replica {hung}");
+    let advice = format!("kill replica {hung}");
     let status = || run(&["status", "catalog", "--output", "json"]);
     wait_until("the alarm", || {
         let status = status();
@@ -54,7 +54,7 @@ fn no_command_succeeds_while_an_xds_caller_may_be_on_a_hung_replica() {
     }
 
     registry.kill(hung);
-    wait_until("the end of the advice", || {
+    wait_until("the advice to disappear", || {
         let output = registry
             .run_at(&others, &["status", "catalog", "--output", "json"])
             .stdout;

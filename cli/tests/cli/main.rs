@@ -1,19 +1,19 @@
-//! Tests of the `trimtab` program: processes, exit codes and golden output.
+//! End-to-end tests that run the `trimtab` binary and check its output and exit codes.
 //!
-//! `TRIMTAB_BLESS=1 cargo test --test cli` updates the golden files.
+//! To update the golden files, run `TRIMTAB_BLESS=1 cargo test --test cli`.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "what a test sets up must succeed; clippy knows test functions only"
+    reason = "test helpers may panic, but clippy only exempts test functions"
 )]
 #![cfg_attr(
     not(feature = "full"),
     allow(
         dead_code,
         unused_imports,
-        reason = "some helpers serve only the full tier"
+        reason = "some helpers are only used with the `full` feature"
     )
 )]
 

@@ -1,5 +1,5 @@
-//! `trimtab cluster`: adds, promotes and removes replicas, and transfers leadership. Also replicas
-//! that lose their disk.
+//! Tests membership changes and leadership transfer with `trimtab cluster`, and recovery from a
+//! lost disk.
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use trimtab_tests::registry::Registry;
 
 use crate::process::{run, start, start_registry};
 
-/// Starts a replica that waits until `cluster add` adds it.
+/// Starts a replica that waits to be added with `cluster add`.
 fn joining(registry: &Registry, id: &str, address: &str) -> Process {
     let data = registry.temp_path(id);
     start(&[
@@ -31,11 +31,11 @@ fn code(done: &CommandOutput) -> Option<i32> {
 }
 
 #[test]
-fn a_registry_of_one_becomes_one_of_two_and_goes_back() {
+fn cluster_grows_to_two_replicas_and_shrinks_back() {
     let registry = start_registry();
     let address = unused_address().to_string();
     let replica = joining(&registry, "2", &address);
-    // Repeats the command, because the new replica may not listen yet.
+    // Retry, because the new replica may not be listening yet.
     let added = registry.until(&["cluster", "add", &address], |added| added["id"] == 2);
     assert_eq!(added["address"], address.as_str());
     assert_eq!(
@@ -52,19 +52,19 @@ fn a_registry_of_one_becomes_one_of_two_and_goes_back() {
     let led = registry.json(&["cluster", "transfer", "2"]);
     assert_eq!(led, json!({ "leader_id": 2 }));
     let led = registry.run(&["cluster", "transfer"]);
-    assert_eq!(led.stdout, "replica 1 leads\n", "{}", led.stderr);
+    assert_eq!(led.stdout, "replica 1 is the leader\n", "{}", led.stderr);
 
     let reason = ["--actor", "ann", "--reason", "old machine"];
     let removed = registry.run(&[["cluster", "remove", "2"].as_slice(), &reason].concat());
     assert_eq!(
-        removed.stdout, "replica 2 is removed; 1 vote\n",
+        removed.stdout, "replica 2 is removed; voters: 1\n",
         "{}",
         removed.stderr
     );
     let mut replica = replica;
     assert_eq!(replica.wait().code(), Some(1));
     let again = registry.run(&["cluster", "remove", "2"]);
-    assert_eq!(again.stdout, "replica 2 is removed already; 1 vote\n");
+    assert_eq!(again.stdout, "replica 2 is already removed; voters: 1\n");
     let history = registry.json(&["cluster", "history"]);
     let descriptions = history
         .as_array()
@@ -80,7 +80,7 @@ fn a_registry_of_one_becomes_one_of_two_and_goes_back() {
     );
 }
 
-/// A registry that one replica founded. Two voters were added later.
+/// A cluster that was bootstrapped with one replica and then grown to three voters.
 struct ExpandedCluster {
     initial_member: Registry,
     others: Vec<Process>,
@@ -110,8 +110,8 @@ impl ExpandedCluster {
         }
     }
 
-    /// The founder loses its disk and starts again while the other members hang. So it founds a
-    /// second registry.
+    /// Wipes and restarts replica 1 while its peers are frozen, so that it bootstraps a new
+    /// cluster.
     fn bootstrap_second_cluster(&mut self) {
         self.others
             .iter()
@@ -120,7 +120,7 @@ impl ExpandedCluster {
         self.initial_member.launch(1).line();
     }
 
-    fn assert_other_members_available(&self) {
+    fn thaw_other_members(&self) {
         self.others
             .iter()
             .for_each(|other| other.signal(Signal::CONT));
@@ -131,14 +131,14 @@ impl ExpandedCluster {
         run(&[&history[..], &["--endpoints", endpoint]].concat()).stdout
     }
 
-    /// Repeats a command at replica 2 until it succeeds.
+    /// Retries a command against replica 2 until it succeeds.
     fn retry_until_success(&self, arguments: &[&str]) {
         let arguments = [arguments, &["--endpoints", &self.addresses[0]]].concat();
         let is_done = || (run(&arguments).code == Some(0)).then_some(());
         wait_until(&arguments.join(" "), is_done);
     }
 
-    /// Waits until the founder has written the file `rejoin`. It contains the members to rejoin.
+    /// Waits for replica 1 to record its former peers in the `rejoin` file.
     fn wait_until_recorded(&self) {
         let noted = self.initial_member.data_dir(1).join("rejoin");
         wait_until("the file `rejoin`", || noted.exists().then_some(()));
@@ -146,12 +146,12 @@ impl ExpandedCluster {
 }
 
 #[test]
-fn replica_that_lost_its_disk_founds_no_second_registry() {
+fn wiped_replica_does_not_bootstrap_second_cluster() {
     let mut expanded = ExpandedCluster::start();
     let history = expanded.history(&expanded.addresses[0]);
 
-    // The replica runs the command that founded the registry again. Then it does the same after
-    // `cluster remove`, when the other members no longer contact it.
+    // Restart the replica with its original bootstrap flags, and again after `cluster remove`, when
+    // its peers no longer contact it.
     expanded.initial_member.lose_data(1);
     expanded.initial_member.launch(1);
     expanded.wait_until_recorded();
@@ -167,7 +167,7 @@ fn replica_that_lost_its_disk_founds_no_second_registry() {
 }
 
 #[test]
-fn second_registry_is_given_up_when_members_of_the_first_return() {
+fn second_cluster_is_abandoned_when_original_members_return() {
     let mut expanded = ExpandedCluster::start();
     let history = expanded.history(&expanded.addresses[0]);
     expanded.bootstrap_second_cluster();
@@ -179,13 +179,13 @@ fn second_registry_is_given_up_when_members_of_the_first_return() {
             .contains("\"v42\": 10000")
     );
 
-    expanded.assert_other_members_available();
+    expanded.thaw_other_members();
     expanded.wait_until_recorded();
-    // The process keeps running, and waits until the first registry adds it again.
+    // The replica keeps running and waits for the original cluster to readmit it.
     expanded.retry_until_success(&["cluster", "readmit", "1"]);
     initial_member.process(1).line();
     assert_eq!(expanded.history(&initial_member.endpoints()), history);
-    // A subdirectory keeps the data of the second registry.
+    // The abandoned cluster's data is archived in a subdirectory.
     let mut data = std::fs::read_dir(initial_member.data_dir(1)).unwrap();
     let kept = data.find_map(|entry| std::fs::read_dir(entry.unwrap().path()).ok());
     let mut kept = kept.unwrap().map(|file| file.unwrap().path());
@@ -193,7 +193,7 @@ fn second_registry_is_given_up_when_members_of_the_first_return() {
 }
 
 #[test]
-fn second_registry_that_an_operator_has_changed_goes_on_with_an_alarm() {
+fn modified_second_cluster_keeps_running_and_raises_alarm() {
     let mut expanded = ExpandedCluster::start();
     expanded.bootstrap_second_cluster();
     let initial_member = &expanded.initial_member;
@@ -202,7 +202,7 @@ fn second_registry_that_an_operator_has_changed_goes_on_with_an_alarm() {
     let switched = initial_member.run(&["switch", "catalog", "v43"]);
     assert_eq!(code(&switched), Some(0), "{}", switched.stderr);
 
-    expanded.assert_other_members_available();
+    expanded.thaw_other_members();
     let command = "`trimtab cluster remove 1 --endpoints ";
     let has_alarm = |status: &Value| status["alarms"].to_string().contains(command);
     for status in [
@@ -212,7 +212,7 @@ fn second_registry_that_an_operator_has_changed_goes_on_with_an_alarm() {
     ] {
         initial_member.until(status, has_alarm);
     }
-    // This is the command in the alarm.
+    // Run the command that the alarm recommends.
     expanded.retry_until_success(&["cluster", "remove", "1"]);
     assert!(
         expanded
@@ -222,7 +222,7 @@ fn second_registry_that_an_operator_has_changed_goes_on_with_an_alarm() {
 }
 
 #[test]
-fn impossible_membership_change_is_refused_with_its_reason() {
+fn invalid_membership_changes_are_rejected_with_reason() {
     let registry = start_registry();
     let nobody = unused_address().to_string();
     let rejected = registry.run(&["cluster", "add", &nobody]);
@@ -238,7 +238,7 @@ fn impossible_membership_change_is_refused_with_its_reason() {
     );
     let last = registry.run(&["cluster", "remove", "1", "--force"]);
     assert_eq!(code(&last), Some(1), "{}", last.stderr);
-    assert!(last.stderr.contains("last vote"), "{}", last.stderr);
+    assert!(last.stderr.contains("last voter"), "{}", last.stderr);
     let alone = registry.run(&["cluster", "transfer", "--output=json"]);
     alone.assert_error(1, "rejected");
     let unknown = registry.run(&["cluster", "promote", "9", "--output", "json"]);

@@ -1,4 +1,5 @@
-//! Names as people have them: with upper case, dots, and the length of a pod name.
+//! Tests real-world names, which can contain uppercase letters or dots and be as long as a Pod
+//! name.
 
 use hickory_server::proto::op::ResponseCode;
 use hickory_server::proto::rr::RecordType;
@@ -12,7 +13,7 @@ use crate::process::{TRIMTAB, run};
 const GROUP: &str = "1.4.0-SNAPSHOT";
 
 #[test]
-fn names_keep_their_case_and_callers_may_use_any() {
+fn names_preserve_case_and_lookups_ignore_it() {
     let registry = Harness::replicas(1).ports(&["dns"]).spawn(TRIMTAB);
     let id = format!("Pod-{}", "x".repeat(249));
     let register = ["register", "catalog", GROUP, "127.0.0.1:9041"];
@@ -46,7 +47,7 @@ fn names_keep_their_case_and_callers_may_use_any() {
 }
 
 #[test]
-fn certificate_for_a_service_that_cannot_exist_is_refused() {
+fn cert_issue_rejects_invalid_service_name() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| format!("{}/{name}", directory.path().display());
     let created = run(&["cert", "cluster", "localhost", "--out", &path("certs")]);

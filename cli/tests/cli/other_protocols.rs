@@ -1,5 +1,4 @@
-//! The ports for clients without the Trimtab client: xDS, DNS and metrics. Also
-//! `trimtab xds bootstrap`.
+//! Tests the xDS, DNS and metrics ports, and `trimtab xds bootstrap`.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, UdpSocket};
@@ -37,7 +36,7 @@ fn question(name: &str, record_type: RecordType) -> Vec<u8> {
     message.to_vec().unwrap()
 }
 
-/// Sends a DNS query over UDP. Repeats it if there is no response within 2 seconds.
+/// Sends a DNS query over UDP, retrying every 2 seconds until there's a response.
 pub(crate) fn dns_query(dns: &str, name: &str, record_type: RecordType) -> Message {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let timeout = Duration::from_secs(2);
@@ -49,7 +48,7 @@ pub(crate) fn dns_query(dns: &str, name: &str, record_type: RecordType) -> Messa
             return Message::from_vec(&buffer[..length]).unwrap();
         }
     }
-    panic!("no answer about {name}");
+    panic!("DNS query for {name} timed out");
 }
 
 pub(crate) fn dns_query_tcp(dns: &str, name: &str, record_type: RecordType) -> Message {
@@ -83,7 +82,7 @@ pub(crate) fn ports(message: &Message) -> Vec<u16> {
 }
 
 #[test]
-fn dns_follows_a_switch_and_is_waited_for() {
+fn switch_updates_dns_and_waits_for_cached_responses() {
     let registry = start_with_all_ports();
     let _old = registry.register("catalog", "v41", "a", "127.0.0.1:9041");
     let _new = registry.register("catalog", "v42", "b", "127.0.0.1:9042");
@@ -98,7 +97,7 @@ fn dns_follows_a_switch_and_is_waited_for() {
     assert_eq!(
         reported.answers[0].name.to_string(),
         "CATALOG.trimtab.",
-        "the name is spelled as in the query"
+        "the response should preserve the query's case"
     );
     assert_eq!(
         ports(&dns_query(dns, "catalog.trimtab.", RecordType::SRV)),
@@ -109,14 +108,14 @@ fn dns_follows_a_switch_and_is_waited_for() {
     let elsewhere = dns_query(dns, "example.com.", RecordType::A).metadata;
     assert_eq!(elsewhere.response_code, ResponseCode::Refused);
 
-    // A DNS client may have cached the earlier response, for 5 seconds.
+    // A DNS client may cache the earlier response for 5 seconds.
     let switch = ["switch", "catalog", "v42", "--min-ready", "1"];
     let early = registry.run(&[&switch[..], &["--wait", "--timeout", "2s"]].concat());
     assert_eq!(early.code, Some(4), "{}", early.stderr);
     assert!(
         early
             .stderr
-            .contains("callers that poll or cache can need 10"),
+            .contains("callers that poll or cache may take up to 10"),
         "{}",
         early.stderr
     );
@@ -125,7 +124,7 @@ fn dns_follows_a_switch_and_is_waited_for() {
     assert_eq!(caller["kind"], "DNS");
     assert!(caller["revision"].as_u64() < status["route_revision"].as_u64());
 
-    // New responses use the new route at once.
+    // New queries see the new route immediately.
     let reported = dns_query_tcp(dns, "catalog.trimtab.", RecordType::SRV);
     assert_eq!(ports(&reported), [9042]);
     registry.until(&["status", "catalog"], |status| {
@@ -152,7 +151,7 @@ fn connection_above_the_limit_replaces_the_oldest_one() {
 }
 
 #[test]
-fn dns_gives_an_a_record_for_an_ipv4_mapped_address() {
+fn dns_returns_a_record_for_ipv4_mapped_address() {
     let registry = start_with_all_ports();
     let _instance = registry.register("catalog", "v1", "a", "[::ffff:127.0.0.1]:9041");
     let dns = registry.port(1, "dns");
@@ -166,7 +165,7 @@ fn dns_gives_an_a_record_for_an_ipv4_mapped_address() {
 }
 
 #[test]
-fn dns_answers_with_a_dark_group_when_no_other_is_ready() {
+fn dns_falls_back_to_dark_group() {
     let registry = start_with_all_ports();
     let old = registry.register("catalog", "v1", "a", "127.0.0.1:9041");
     let _new = registry.register("catalog", "v2", "b", "127.0.0.1:9042");
@@ -175,10 +174,12 @@ fn dns_answers_with_a_dark_group_when_no_other_is_ready() {
     assert_eq!(ports(&reported), [9042]);
 
     let status = registry.run(&["status", "catalog"]).stdout;
-    let alarm = "alarm: no instance of v1 is ready: all calls to catalog go to v2. \
-                 To make that the route: trimtab switch catalog v2";
-    let words: Vec<&str> = status.split_whitespace().collect();
-    assert!(words.join(" ").contains(alarm), "{status}");
+    for line in [
+        "alarm: no ready instances in v1: all catalog traffic is going to v2",
+        "To make this permanent: trimtab switch catalog v2",
+    ] {
+        assert!(status.contains(line), "{status}");
+    }
     registry.json(&["switch", "catalog", "v2"]);
     let status = registry.run(&["status", "catalog"]).stdout;
     assert!(!status.contains("alarm:"), "{status}");
@@ -227,7 +228,7 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
     [&[0, 0, length, kind, flags, 0, 0, 0, stream], payload].concat()
 }
 
-/// The bytes that an xDS client sends to subscribe to `catalog`: the HTTP/2 preface and frames.
+/// Returns the HTTP/2 preface and frames that an xDS client sends to subscribe to `catalog`.
 fn subscription() -> Vec<u8> {
     let header = |name: &str, value: &str| {
         let lengths = [name, value].map(|text| u8::try_from(text.len()).unwrap());
@@ -291,7 +292,7 @@ fn large_dns_query_is_not_decoded() {
 }
 
 #[test]
-fn random_bytes_close_no_port() {
+fn all_ports_survive_corrupt_input() {
     let registry = start_with_all_ports();
     let _instance = registry.register("catalog", "v41", "a", "127.0.0.1:9041");
     let query = question("catalog.trimtab.", RecordType::SRV);
@@ -314,12 +315,12 @@ fn random_bytes_close_no_port() {
         };
         let dns = registry.port(1, "dns");
         socket.send_to(&damaged(&query), dns).unwrap();
-        for (door, bytes) in [
+        for (port, bytes) in [
             ("dns", damaged(&over_tcp)),
             ("xds", damaged(&subscription)),
             ("http", damaged(METRICS.as_bytes())),
         ] {
-            let mut stream = TcpStream::connect(registry.port(1, door)).unwrap();
+            let mut stream = TcpStream::connect(registry.port(1, port)).unwrap();
             // The server may have closed the connection after the first bytes.
             let _ = stream.write_all(&bytes);
         }
@@ -330,8 +331,7 @@ fn random_bytes_close_no_port() {
     assert_eq!(ports(&reported), [9041]);
 }
 
-/// Connects to a port of a replica. Retries, because the xDS port may open shortly after the
-/// replica is ready.
+/// Connects with retries, because the xDS port may open shortly after the replica is ready.
 fn connect(address: &str) -> TcpStream {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
@@ -376,7 +376,7 @@ fn idle_connection_is_closed_on_every_port() {
 #[test]
 fn client_that_resets_its_requests_does_not_fill_the_log() {
     let mut registry = Harness::replicas(1).prepare(TRIMTAB);
-    // This command logs only warnings and errors.
+    // Start the replica with only warnings and errors logged.
     registry.launch_with(1, trimtab(&[]), &[]).line();
     let before = registry.log(1);
     // HEADERS with `POST`, `http` and `/`, then RST_STREAM.
@@ -396,7 +396,7 @@ fn client_that_resets_its_requests_does_not_fill_the_log() {
         .collect();
     let mut stream = connect(&registry.endpoints());
     stream.write_all(&sent).unwrap();
-    // The replica closes the connection. This can fail if the connection is reset.
+    // Wait for the replica to close or reset the connection.
     let _ = stream.read_to_end(&mut Vec::new());
     assert_eq!(registry.log(1), before);
 }
@@ -415,7 +415,7 @@ fn replica_serves_prometheus_metrics() {
 }
 
 #[test]
-fn a_bootstrap_names_where_replicas_answer_xds() {
+fn bootstrap_lists_xds_addresses() {
     let registry = start_registry();
     let none = registry.run(&["xds", "bootstrap"]);
     assert_eq!(none.code, Some(1));

@@ -1,4 +1,4 @@
-//! A replica with little memory, and clients that want too much of it.
+//! Tests admission control on a replica with a low memory limit.
 
 use std::io::{Read as _, Write as _};
 use std::time::Duration;
@@ -31,7 +31,7 @@ use trimtab_tls::connect::Connector;
 
 use crate::process::TRIMTAB;
 
-/// A replica with TLS. It also accepts plain text, so that the metrics are easy to read.
+/// A TLS replica that also accepts plaintext, to make its metrics easy to scrape.
 struct Replica {
     registry: Registry,
 }
@@ -54,13 +54,13 @@ impl Replica {
         Connector::new(credentials, Expected::HostName, false)
     }
 
-    /// A new connection.
+    /// Returns a channel with its own connection, authenticated as `role`.
     fn channel(&self, role: &str) -> Channel {
         let connector = self.connector(role);
         self.endpoint().connect_with_connector_lazy(connector)
     }
 
-    /// A caller that has the view of `catalog`.
+    /// Connects a caller and waits for its first update for `catalog`.
     async fn caller(&self, role: &str, id: &str) -> Watch {
         let (mut watch, _) = Watch::open_with(DiscoveryClient::new(self.channel(role)), id).await;
         watch.subscribe("catalog", None).await;
@@ -72,7 +72,7 @@ impl Replica {
         block_in_place(|| self.registry.run(arguments))
     }
 
-    /// A line of `/proc/PID/status`, in MiB.
+    /// Returns a memory field from the replica's `/proc/PID/status`, in MiB.
     fn memory(&self, key: &str) -> usize {
         let status =
             std::fs::read_to_string(format!("/proc/{}/status", self.registry.process(1).id()))
@@ -93,14 +93,14 @@ impl Replica {
     fn assert_counted(&self, reason: &str) {
         let (metrics, name) = (
             self.metrics(),
-            format!("refused_total{{reason=\"{reason}\"}}"),
+            format!("rejections_total{{reason=\"{reason}\"}}"),
         );
         assert!(metrics.contains(&name), "no {name} in\n{metrics}");
     }
 
     /// Registers an instance of `catalog`.
     async fn register(&self, group: &str, port: u16) -> LeaseRef {
-        // A flood that the replica has not accepted yet can evict the handshake.
+        // Retry, because flood connections still in the accept queue can evict this handshake.
         let attempt = async || {
             let mut client = RegistrationClient::new(self.channel("service/catalog"));
             client.register(instance("catalog", group, port)).await
@@ -113,7 +113,7 @@ impl Replica {
         }
     }
 
-    /// Registers instances with large metadata, until the replica uses this much memory.
+    /// Registers instances with large metadata until the replica uses more than `memory_mib`.
     async fn fill_to(&self, memory_mib: usize) {
         let mut client = RegistrationClient::new(self.channel("operator/ann"));
         for batch in 1..200 {
@@ -122,7 +122,7 @@ impl Replica {
             }
             let requests = (batch * 200..(batch + 1) * 200).map(|port| {
                 let mut request = instance(&format!("large-{batch}"), "v1", port);
-                // Equal values would be stored only once.
+                // Make each value unique, because the registry deduplicates them.
                 let pairs = (0..8).map(|key| (key.to_string(), format!("{key}{port:0499}")));
                 request.instance.as_mut().unwrap().metadata = pairs.collect();
                 request
@@ -131,11 +131,11 @@ impl Replica {
             let registered = client.register_batch(RegisterBatchRequest { requests });
             registered.await.unwrap();
         }
-        panic!("the instances do not fill the memory");
+        panic!("failed to reach the target memory usage");
     }
 }
 
-/// An instance whose lease lasts longer than a test.
+/// Returns a registration whose lease outlasts the test.
 fn instance(service: &str, group: &str, port: u16) -> RegisterRequest {
     RegisterRequest {
         service: service.to_owned(),
@@ -150,7 +150,7 @@ fn instance(service: &str, group: &str, port: u16) -> RegisterRequest {
     }
 }
 
-/// Opens a watch stream, and closes it at once.
+/// Opens a watch stream and immediately closes it.
 async fn try_watch(channel: Channel) -> Result<(), Status> {
     let requests = tokio_stream::empty::<WatchRequest>();
     DiscoveryClient::new(channel)
@@ -159,7 +159,7 @@ async fn try_watch(channel: Channel) -> Result<(), Status> {
         .map(drop)
 }
 
-/// 64,000 bytes of a ClientHello that announces 65,000, in four TLS records.
+/// Returns the first 64,000 bytes of a 65,000-byte ClientHello, split into four TLS records.
 fn unfinished_client_hello() -> Vec<u8> {
     let mut message = vec![0; 64_000];
     message[..4].copy_from_slice(&[1, 0, 0xfd, 0xe8]);
@@ -177,7 +177,7 @@ async fn unfinished_handshakes_neither_exceed_the_memory_limit_nor_disconnect_a_
     let mut caller = replica.caller("service/cart", "cart-1").await;
     let before = replica.memory("VmHWM:");
 
-    // Half of the clients send too much. The others stay below the limit of one handshake.
+    // Half of the clients exceed the handshake size limit, and the rest stay below it.
     let (hello, mut flood) = (unfinished_client_hello(), Vec::new());
     let (all, half) = (&hello[..], &hello[..hello.len() / 2]);
     let (main, xds) = (
@@ -190,7 +190,7 @@ async fn unfinished_handshakes_neither_exceed_the_memory_limit_nor_disconnect_a_
         let mut socket = eventually("the port", connect, Option::is_some)
             .await
             .unwrap();
-        // The replica may have closed it already.
+        // The replica may have closed the connection already.
         let _ = socket.write_all(hello).await;
         flood.push(socket);
     }
@@ -203,17 +203,17 @@ async fn unfinished_handshakes_neither_exceed_the_memory_limit_nor_disconnect_a_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replica_near_its_memory_limit_refuses_only_new_callers() {
+async fn replica_near_its_memory_limit_rejects_only_new_callers() {
     let replica = Replica::start(64);
     let lease = replica.register("v1", 1).await;
     replica.register("v2", 2).await;
     let mut old_caller = replica.caller("service/cart", "cart-1").await;
-    // Far above the limit, because a part of the memory is freed again.
+    // Overshoot the limit, because some of the memory is freed afterward.
     replica.fill_to(100).await;
 
     let new_caller = replica.channel("service/cart");
     let try_again = async || try_watch(new_caller.clone()).await;
-    let rejected = eventually("a refusal", try_again, Result::is_err).await;
+    let rejected = eventually("a rejection", try_again, Result::is_err).await;
     assert_eq!(rejected.unwrap_err().code(), Code::ResourceExhausted);
     let plaintext = replica.endpoint().connect_lazy();
     try_watch(plaintext).await.unwrap_err();
@@ -226,7 +226,7 @@ async fn replica_near_its_memory_limit_refuses_only_new_callers() {
         status.stdout
     );
 
-    // Each of these has a new connection.
+    // Operators, peers and instances can still open new connections.
     try_watch(replica.channel("operator/ann")).await.unwrap();
     let mut peer = PeerClient::new(replica.channel("replica/2"));
     let identify = IdentifyRequest {
@@ -243,7 +243,7 @@ async fn replica_near_its_memory_limit_refuses_only_new_callers() {
     let mut responses = instance.keepalive(keepalives).await.unwrap().into_inner();
     assert_eq!(responses.message().await.unwrap().unwrap().lost, []);
 
-    // The old caller follows the change. The refused one does not, so `--wait` must fail.
+    // The existing caller acks the change, but the rejected caller can't, so `--wait` must fail.
     let retries = AbortOnDropHandle::new(tokio::spawn(async move {
         while try_watch(new_caller.clone()).await.is_err() {
             sleep(Duration::from_millis(200)).await;
@@ -263,10 +263,10 @@ async fn replica_near_its_memory_limit_refuses_only_new_callers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn identity_that_leaks_streams_is_refused_on_all_its_connections_and_others_are_not() {
+async fn subscription_quota_applies_per_identity_across_connections() {
     let replica = Replica::start(64);
     let mut caller = replica.caller("service/cart", "cart-1").await;
-    // The replica can send nothing on these streams, so they cost no processor time.
+    // A zero window stops the replica from sending, so the leaked streams use no CPU.
     let stalled = replica.endpoint().initial_stream_window_size(0);
     let leaking = stalled.connect_with_connector_lazy(replica.connector("service/cart"));
     let request = AcksRequest {
@@ -276,7 +276,7 @@ async fn identity_that_leaks_streams_is_refused_on_all_its_connections_and_other
     let (mut client, mut leaked) = (RoutingClient::new(leaking), Vec::new());
     while let Ok(stream) = client.acks(request.clone()).await {
         leaked.push(stream);
-        assert!(leaked.len() < 1_000, "there is no limit");
+        assert!(leaked.len() < 1_000, "the quota was never enforced");
     }
     let acks_of = async |role| {
         RoutingClient::new(replica.channel(role))
@@ -284,16 +284,19 @@ async fn identity_that_leaks_streams_is_refused_on_all_its_connections_and_other
             .await
     };
     let rejected = acks_of("service/cart").await.unwrap_err();
-    assert!(rejected.message().contains("one identity"), "{rejected}");
+    assert!(
+        rejected.message().contains("subscriptions per identity"),
+        "{rejected}"
+    );
     replica.assert_counted("subscription_quota");
     acks_of("service/web").await.unwrap();
 
-    // Less than one stream of acks is left of the quota.
+    // The remaining quota is less than one ack stream's worth, so these subscriptions exhaust it.
     for number in 0..56 {
         caller.subscribe(&format!("s{number}"), None).await;
     }
     let rejected = eventually(
-        "a refusal",
+        "a rejection",
         async || caller.next_result().await,
         Result::is_err,
     )

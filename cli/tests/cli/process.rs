@@ -1,4 +1,4 @@
-//! Runs the program under test.
+//! Helpers for running the `trimtab` binary.
 
 use std::io::Read;
 use std::process::Command;
@@ -9,21 +9,22 @@ use trimtab_tests::registry::Registry;
 
 pub(crate) const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
 
-/// The `--timeout` of a command that must get a response before it times out. On a busy machine, a
-/// change and one more response have taken over 600 ms.
+/// A `--timeout` for commands that are expected to time out, but only after getting a response.
+///
+/// On a busy machine, a change plus one more round trip can take over 600 ms.
 pub(crate) const SHORT_TIMEOUT: &str = "3s";
 
-/// A `trimtab` command with these arguments.
+/// Builds a `trimtab` command.
 pub(crate) fn trimtab(arguments: &[&str]) -> Command {
     user_command(TRIMTAB, arguments)
 }
 
-/// Starts `trimtab`. It is killed when the result is dropped.
+/// Starts a `trimtab` process that is killed on drop.
 pub(crate) fn start(arguments: &[&str]) -> Process {
     Process::start_with_lines(&arguments.join(" "), trimtab(arguments))
 }
 
-/// Runs `trimtab` until it ends.
+/// Runs `trimtab` to completion.
 pub(crate) fn run(arguments: &[&str]) -> CommandOutput {
     CommandOutput::new(trimtab(arguments).output().unwrap())
 }
@@ -33,7 +34,7 @@ pub(crate) fn start_registry() -> Registry {
     Harness::replicas(1).spawn(TRIMTAB)
 }
 
-/// Reads the output of a child process until its end.
+/// Reads until EOF.
 pub(crate) fn read_all(mut from: impl Read) -> String {
     let mut text = String::new();
     from.read_to_string(&mut text).unwrap();

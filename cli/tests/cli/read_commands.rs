@@ -1,4 +1,4 @@
-//! The output of commands that read services and replicas.
+//! Tests the output of commands that inspect services and replicas.
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use trimtab_tests::registry::Registry;
 use crate::golden;
 use crate::process::start_registry;
 
-/// Registers two groups of `catalog`. v41 has all calls, v42 is dark.
+/// Starts a registry where `catalog` has an active v41 and a dark v42.
 fn registry() -> (Registry, Vec<trimtab_tests::process::Process>) {
     let registry = start_registry();
     let held = vec![
@@ -20,7 +20,7 @@ fn registry() -> (Registry, Vec<trimtab_tests::process::Process>) {
 }
 
 #[test]
-fn answers_have_a_stable_json_form() {
+fn read_commands_have_stable_json_output() {
     let (registry, _registered) = registry();
     let catalog = "catalog";
     golden::check_json("services.json", &registry.json(&["services"]));
@@ -78,7 +78,7 @@ fn tables_fit_80_columns() {
     ];
     let reason = [
         "--reason",
-        "the disk of this machine returns errors since this morning",
+        "this machine's disk has been returning I/O errors all morning",
     ];
     registry.json(&[&drain[..], &reason].concat());
     registry.json(&[
@@ -103,7 +103,7 @@ fn tables_fit_80_columns() {
 }
 
 #[test]
-fn a_watch_prints_each_change_as_a_line() {
+fn watch_prints_each_change_as_a_line() {
     let (registry, held) = registry();
     let watch = registry.start_command(&["watch", "catalog", "--output", "json"]);
     let line = || -> Value { serde_json::from_str(&watch.line()).unwrap() };
@@ -121,7 +121,7 @@ fn a_watch_prints_each_change_as_a_line() {
 }
 
 #[test]
-fn service_without_instances_is_gone_until_it_is_forgotten() {
+fn empty_service_is_shown_as_gone_until_forgotten() {
     let registry = start_registry();
     let held = registry.register("old", "v1", "a", "127.0.0.1:9001");
     let rejected = registry.run(&["forget", "old", "--output=json"]);
@@ -138,8 +138,7 @@ fn service_without_instances_is_gone_until_it_is_forgotten() {
     assert_eq!(registry.json(&["status"])["services"], json!([]));
 }
 
-/// `trimtab watch` makes no calls. If its terminal is suspended, it does not respond to the
-/// registry.
+/// `trimtab watch` sends no traffic, so suspending it in a terminal must not block a change.
 #[test]
 fn change_does_not_wait_for_a_watch() {
     let (registry, held) = registry();
@@ -152,13 +151,13 @@ fn change_does_not_wait_for_a_watch() {
     let done = registry.run(&canary);
     let ended: Value = serde_json::from_str(done.stderr.lines().last().unwrap()).unwrap();
     assert_eq!(ended["acks"]["callers"], 0);
-    // If the command waited for `watch`, it would reach its timeout of 30 seconds.
+    // Waiting for `watch` would take the full 30-second timeout.
     assert!(ended["acks"]["elapsed_ms"].as_f64() < Some(5_000.0));
     drop(held);
 }
 
 #[test]
-fn a_watch_outlives_the_replica_it_asks() {
+fn watch_survives_replica_restart() {
     let (mut registry, _registered) = registry();
     let watch = registry.start_command(&["watch", "catalog", "--output", "json"]);
     let line = || -> Value { serde_json::from_str(&watch.line()).unwrap() };
@@ -176,7 +175,7 @@ fn a_watch_outlives_the_replica_it_asks() {
 }
 
 #[test]
-fn register_command_deregisters_when_it_ends() {
+fn register_deregisters_on_exit() {
     let registry = start_registry();
     let held = registry.register("catalog", "v41", "a1", "127.0.0.1:9001");
     let instance = &registry.json(&["resolve", "catalog"])["instances"][0];

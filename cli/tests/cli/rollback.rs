@@ -1,5 +1,4 @@
-//! A rollback holds: against the deploy script of the docs, and when the other release has no
-//! instance.
+//! Tests that a rollback sticks, even if the deploy script reruns or the old release goes down.
 
 use std::path::Path;
 use std::process::Command;
@@ -21,12 +20,12 @@ fn weights(registry: &Registry) -> Value {
     registry.json(&["resolve", "catalog"])["route"]["weights"].clone()
 }
 
-/// The alarms of `catalog`, as one text.
+/// Returns the alarms for `catalog` as a JSON string.
 fn alarms(registry: &Registry) -> String {
     registry.json(&["status", "catalog"])["alarms"].to_string()
 }
 
-/// The script of docs/guides/rollouts.md for `catalog`.
+/// Returns a command that runs the script in `docs/guides/rollouts.md` for `catalog`.
 fn ship_script(endpoints: &str, new: &str, instances: &str) -> Command {
     let page = include_str!("../../../docs/guides/rollouts.md");
     let script = page.split("```sh\n").nth(1).unwrap();
@@ -41,7 +40,7 @@ fn ship_script(endpoints: &str, new: &str, instances: &str) -> Command {
 }
 
 #[test]
-fn deploy_script_stops_at_the_rollback_of_a_person() {
+fn deploy_script_stops_after_manual_rollback() {
     let (registry, _old, _new) = registry();
     let ship = |flags: &[&str]| {
         let mut ship = ship_script(&registry.endpoints(), "v2", "1");
@@ -50,13 +49,13 @@ fn deploy_script_stops_at_the_rollback_of_a_person() {
         ship.args(flags).output().unwrap()
     };
 
-    // The check runs between two steps, like the person.
+    // Use `--check` to simulate an operator intervening between steps.
     let stopped = ship(&["--check=trimtab rollback catalog v2 --actor ann --reason slow"]);
     assert_eq!(stopped.status.code(), Some(5));
     let again = ship(&[]);
     let output = String::from_utf8_lossy(&again.stderr);
     assert_eq!(again.status.code(), Some(1), "{output}");
-    for part in ["taken back by a rollback by ann", "(slow)", "--retry"] {
+    for part in ["reverted by a rollback by ann", "(slow)", "--retry"] {
         assert!(output.contains(part), "{output}");
     }
     let status = registry.json(&["status", "catalog"]);
@@ -74,7 +73,7 @@ fn deploy_script_stops_at_the_rollback_of_a_person() {
         ship(&["--retry", "--teardown-after=1s"]).status.code(),
         Some(0)
     );
-    // The script can be repeated, also when the old release is gone.
+    // The script is safe to rerun, even after the old release has been torn down.
     registry.until(&["rollout", "status", "catalog"], |status| {
         status["rollout"]["teardown_in_ms"].is_null()
     });
@@ -83,13 +82,16 @@ fn deploy_script_stops_at_the_rollback_of_a_person() {
 }
 
 #[test]
-fn release_that_was_rolled_back_is_no_fallback_and_is_not_advised() {
+fn rolled_back_release_is_never_used_as_fallback_or_recommended() {
     let (registry, old, _new) = registry();
     registry.json(&["canary", "catalog", "v2"]);
     registry.json(&["rollback", "catalog"]);
     assert_eq!(old.terminate(), Some(0));
     let alarms = alarms(&registry);
-    assert!(alarms.contains("all calls to catalog fail"), "{alarms}");
+    assert!(
+        alarms.contains("all requests to catalog are failing"),
+        "{alarms}"
+    );
     assert!(!alarms.contains("trimtab switch"), "{alarms}");
     registry
         .run(&["reroute", "--output=json"])
@@ -102,13 +104,13 @@ fn policy_can_forbid_the_fallback_to_a_standby_group() {
     let (registry, _old, new) = registry();
     registry.json(&["switch", "catalog", "v2"]);
     assert_eq!(new.terminate(), Some(0));
-    assert!(alarms(&registry).contains("all calls to catalog go to v1"));
+    assert!(alarms(&registry).contains("all catalog traffic is going to v1"));
     registry.json(&["policy", "catalog", "--fallback", "none"]);
-    assert!(alarms(&registry).contains("all calls to catalog fail"));
+    assert!(alarms(&registry).contains("all requests to catalog are failing"));
 }
 
 #[test]
-fn rollback_keeps_the_canary_of_another_release() {
+fn rollback_preserves_unrelated_canary() {
     let (registry, _old, _new) = registry();
     let _other = registry.register("catalog", "v3", "c", "127.0.0.1:9003");
     registry.json(&["canary", "catalog", "v2", "--share", "10"]);

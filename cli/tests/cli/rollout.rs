@@ -1,4 +1,4 @@
-//! `trimtab rollout`: its three answers, its checks, and what operators do meanwhile.
+//! Tests for `trimtab rollout` and `trimtab bake`, and the fixtures that they share.
 
 use std::fs;
 
@@ -28,10 +28,10 @@ mod webhook;
 const ROLLED_BACK: i32 = 5;
 const HELD: i32 = 6;
 
-/// A plan whose steps pass by time, so that it needs no caller.
+/// A plan that advances on time alone, so it doesn't need traffic.
 const TIMED_PLAN: &str = "--steps 10%,50% --step-time 1s --bake 1s --if-no-data continue";
 
-/// A registry in which each service has v1 with all calls, and v2 and v3 without calls.
+/// A registry where each service has an active v1 and a dark v2 and v3.
 struct Releases {
     registry: Registry,
     instances: Vec<Process>,
@@ -53,7 +53,7 @@ impl Releases {
         }
     }
 
-    /// Runs a command line without quotes. Panics unless it ends with this exit code.
+    /// Runs a whitespace-separated command line and asserts its exit code.
     #[track_caller]
     fn expect(&self, code: i32, line: &str) -> CommandOutput {
         let done = self.registry.run(&split_args(line));
@@ -74,7 +74,7 @@ impl Releases {
         self.registry.json(&split_args(line))
     }
 
-    /// The newest rollout of `catalog`.
+    /// Returns the latest rollout of `catalog`.
     fn rollout(&self) -> Value {
         self.json("rollout status catalog")["rollout"].clone()
     }
@@ -111,17 +111,17 @@ impl Job {
         fs::read_to_string(self.directory.path().join("stderr.log")).unwrap()
     }
 
-    /// Waits until stderr has this text.
+    /// Waits for `text` to appear on stderr.
     fn wait_for_stderr(&self, text: &str) {
         wait_until(text, || self.stderr().contains(text).then_some(()));
     }
 
-    /// Creates an empty file in the directory of the job.
+    /// Creates an empty file in the job's working directory.
     fn touch(&self, name: &str) {
         fs::write(self.directory.path().join(name), "").unwrap();
     }
 
-    /// Waits for the end. Panics unless it has this exit code.
+    /// Waits for the job to exit and asserts its exit code.
     #[track_caller]
     fn expect(mut self, code: i32) -> CommandOutput {
         let status = self.process.wait();
@@ -140,12 +140,12 @@ fn split_args(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
-/// The weights of a route in which one group has all calls.
+/// Returns weights that send all traffic to `group`.
 fn only(group: &str) -> Value {
     json!({ group: 10_000 })
 }
 
-/// Asserts that `text` has these parts in this order, wherever its lines are wrapped.
+/// Asserts that `text` contains `parts` in order, ignoring line wrapping and column padding.
 #[track_caller]
 fn assert_contains_in_order(text: &str, parts: &[&str]) {
     let joined = split_args(text).join(" ");

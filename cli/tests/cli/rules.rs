@@ -1,4 +1,4 @@
-//! `trimtab rules`: sets, lists and removes rules, and other commands show them.
+//! Tests for `trimtab rules`, and for how other commands display rules.
 
 use serde_json::json;
 
@@ -55,8 +55,16 @@ catalog  path-prefix /beta/ to v2                   1      -
     assert!(print("rules catalog").contains("no rules"));
     for (flags, code, output) in [
         ("--header x-beta --to v2", 1, "--retry"),
-        ("--header host=a --to v1", 2, "--header must be a header"),
-        ("--header x-request-id --to v1", 2, "must be a header"),
+        (
+            "--header host=a --to v1",
+            2,
+            "--header must not be a reserved header",
+        ),
+        (
+            "--header x-request-id --to v1",
+            2,
+            "must not be a reserved header",
+        ),
         ("--header x-beta", 2, "--to"),
         ("--to v1", 2, "--header"),
         ("--header a --cookie b --to v1", 2, "cannot be used with"),
@@ -73,7 +81,7 @@ catalog  path-prefix /beta/ to v2                   1      -
     let retried = run("rules catalog --header x-beta --to v2 --retry");
     assert_eq!(retried.code, Some(0), "{}", retried.stderr);
     assert!(
-        retried.stderr.contains("fallback calls"),
+        retried.stderr.contains("fallback traffic"),
         "{}",
         retried.stderr
     );

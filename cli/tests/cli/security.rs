@@ -1,4 +1,4 @@
-//! Clusters with TLS: certificates, roles, and refused clients.
+//! Tests certificate management, authentication and authorization.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -14,14 +14,14 @@ use crate::process::{TRIMTAB, run, trimtab};
 mod kubernetes_secrets;
 mod restricted_roles;
 
-/// Starts one replica with TLS, and with these additional flags of `trimtab serve`.
+/// Starts a single TLS replica with additional `trimtab serve` flags.
 fn start_secure(flags: &[&str]) -> Registry {
     let harness = Harness::replicas(1).tls().ports(&["xds", "http"]);
     harness.flags(flags).spawn(TRIMTAB)
 }
 
 #[test]
-fn files_of_the_cert_commands_connect_replicas_operator_and_instance() {
+fn generated_certificates_work_for_replicas_operators_and_instances() {
     let mut registry = Harness::replicas(3).prepare(TRIMTAB);
     let certs = registry.temp_path("certs");
     let created = run(&[&["cert", "cluster", "--out", &certs][..], &["127.0.0.1"; 3]].concat());
@@ -49,7 +49,7 @@ fn files_of_the_cert_commands_connect_replicas_operator_and_instance() {
 }
 
 #[test]
-fn replica_does_not_start_with_the_certificate_of_an_operator() {
+fn replica_does_not_start_with_operator_certificate() {
     let certificates = Certificates::default();
     let operator = certificates.dir_for("operator/ann");
     let data = tempfile::tempdir().unwrap();
@@ -63,14 +63,14 @@ fn replica_does_not_start_with_the_certificate_of_an_operator() {
     ]);
     assert_eq!(rejected.code, Some(2), "{}", rejected.stderr);
     assert!(
-        rejected.stderr.contains("no replica"),
+        rejected.stderr.contains("not a replica"),
         "{}",
         rejected.stderr
     );
 }
 
 #[test]
-fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
+fn roles_are_enforced_and_denials_are_explained() {
     let mut registry = start_secure(&[]);
     let switch = ["switch", "catalog", "v1"];
     let rejected = registry.run_as("service/catalog", &switch);
@@ -91,7 +91,7 @@ fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
     let rejected = registry.run_as("service/catalog", &other);
     assert_eq!(rejected.code, Some(1), "{}", rejected.stderr);
     assert!(
-        rejected.stderr.contains("not of cart"),
+        rejected.stderr.contains("instances of catalog, not cart"),
         "{}",
         rejected.stderr
     );
@@ -99,16 +99,16 @@ fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
     let revoke = ["auth", "revoke", "service/catalgo"];
     let misspelled = registry.run(&revoke);
     assert_eq!(misspelled.code, Some(0), "{}", misspelled.stderr);
-    let warning = "no client with this identity was connected";
+    let warning = "this identity had no connections";
     assert!(misspelled.stderr.contains(warning), "{}", misspelled.stderr);
 
-    // Replicas refuse a change without TLS. The message names the reason.
+    // A plaintext client is rejected with an explanation.
     let endpoints = registry.endpoints();
     let plain = run(&[&switch[..], &["--endpoints", &endpoints, "--timeout", "3s"]].concat());
     assert_eq!(plain.code, Some(1), "{}", plain.stderr);
-    assert!(plain.stderr.contains("needs TLS"), "{}", plain.stderr);
+    assert!(plain.stderr.contains("requires TLS"), "{}", plain.stderr);
 
-    // Replicas also refuse a certificate of another CA.
+    // A certificate from another CA is rejected too.
     let others = Certificates::default();
     let foreign = others.dir_for("operator/mallory");
     registry.tls = Some(foreign);
@@ -117,7 +117,7 @@ fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
 }
 
 #[test]
-fn author_without_tls_cannot_look_like_an_operator() {
+fn plaintext_client_cannot_impersonate_operator() {
     let registry = start_secure(&["--allow-plaintext"]);
     let endpoints = registry.endpoints();
     let forged = ["--actor", "operator/tester", "--endpoints", &endpoints];
@@ -128,12 +128,12 @@ fn author_without_tls_cannot_look_like_an_operator() {
 
     let list = registry.run(&["auth", "revoked"]);
     let words: Vec<&str> = list.stdout.split_whitespace().collect();
-    let author = "by a client without TLS (says: operator/tester)";
+    let author = "by a plaintext client (claims to be operator/tester)";
     assert!(words.join(" ").ends_with(author), "{}", list.stdout);
 }
 
 #[test]
-fn certificate_is_replaced_only_by_one_that_others_accept() {
+fn renewal_requires_same_identity_and_trusted_ca() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     for ca in ["old", "next"] {
@@ -175,7 +175,7 @@ fn certificate_is_replaced_only_by_one_that_others_accept() {
     assert_eq!(issue("replica/1", "next/ca").json()["ca_count"], 2);
 }
 
-/// Connects to an address with `openssl s_client`. Returns its output.
+/// Connects with `openssl s_client` and returns its output.
 pub(crate) fn openssl(address: &str, arguments: &[&str]) -> String {
     let connect = ["s_client", "-connect", address, "-ign_eof"];
     let done = Command::new("openssl")
@@ -190,7 +190,7 @@ pub(crate) fn openssl(address: &str, arguments: &[&str]) -> String {
 
 #[cfg(feature = "full")]
 #[test]
-fn every_port_refuses_clients_without_a_valid_certificate() {
+fn every_port_rejects_clients_without_a_valid_certificate() {
     let registry = start_secure(&["--revoked", "service/cart"]);
     let others = Certificates::default();
     let foreign = others.dir_for("operator/mallory");
@@ -202,7 +202,8 @@ fn every_port_refuses_clients_without_a_valid_certificate() {
     for (port, address) in [&[("main", &*registry.address(1))][..], &others].concat() {
         let old = openssl(address, &["-tls1_2"]);
         assert!(old.contains("alert protocol version"), "{port}: {old}");
-        // Probes have no certificate. tests/system/web checks that they can do nothing else.
+        // The HTTP port accepts anonymous health probes. `tests/system/web` checks that anonymous
+        // clients can't do anything else.
         if port != "http" {
             let anonymous = openssl(address, &["-tls1_3"]);
             let is_rejected = anonymous.contains("SSL alert number 116");
@@ -230,18 +231,18 @@ fn key_is_written_only_where_other_users_cannot_read_or_replace_it() {
     let rejected = issue(&shared);
     assert_eq!(rejected.code, Some(1), "{}", rejected.stderr);
     assert!(
-        rejected.stderr.contains("other users can write"),
+        rejected.stderr.contains("writable by other users"),
         "{}",
         rejected.stderr
     );
     assert_eq!(std::fs::read_dir(&shared).unwrap().count(), 0);
 
-    // A named pipe in place of a file would never return anything.
+    // Reading an existing `ca.crt` that is a named pipe would block forever.
     std::fs::create_dir(&own).unwrap();
     let pipe = Command::new("mkfifo").arg(path("own/ca.crt")).status();
     assert!(pipe.unwrap().success());
     assert_eq!(issue(&own).code, Some(0));
-    // A renewal may write to a directory that other users can write to: they had the old key.
+    // Renewing in a world-writable directory is allowed, since the old key was equally exposed.
     std::fs::set_permissions(&own, Permissions::from_mode(0o777)).unwrap();
     assert_eq!(issue(&own).code, Some(0));
 }

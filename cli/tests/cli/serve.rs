@@ -1,9 +1,9 @@
-//! `trimtab serve`: start, stop, crash, and a lost data directory.
+//! Tests for `trimtab serve`: startup, shutdown, crash recovery and data directory loss.
 
 use crate::process::{SHORT_TIMEOUT, run, start, start_registry};
 
 #[test]
-fn a_replica_stops_in_order_when_asked() {
+fn replica_shuts_down_gracefully() {
     let mut registry = start_registry();
     assert_eq!(registry.stop(1), Some(0));
     registry
@@ -12,7 +12,7 @@ fn a_replica_stops_in_order_when_asked() {
 }
 
 #[test]
-fn a_killed_replica_comes_back_with_what_it_acknowledged() {
+fn acknowledged_writes_survive_crash() {
     let mut registry = start_registry();
     let _registered = registry.register("catalog", "v41", "a", "127.0.0.1:9001");
     let before = registry.json(&["history", "catalog"]);
@@ -41,7 +41,7 @@ fn replica_stops_when_its_stdin_closes() {
 }
 
 #[test]
-fn public_listen_address_without_advertise_is_refused() {
+fn public_listen_address_requires_tls_or_insecure() {
     let directory = tempfile::tempdir().unwrap();
     let done = run(&[
         "serve",
@@ -55,7 +55,7 @@ fn public_listen_address_without_advertise_is_refused() {
 }
 
 #[test]
-fn all_addresses_are_refused_as_the_address_of_a_replica() {
+fn wildcard_address_cannot_be_advertised() {
     for flags in [
         ["--advertise", "0.0.0.0:7070"],
         ["--advertise", "[::]:7070"],
@@ -71,7 +71,7 @@ fn all_addresses_are_refused_as_the_address_of_a_replica() {
 }
 
 #[test]
-fn replica_whose_data_directory_is_deleted_refuses_changes_until_it_is_back() {
+fn replica_rejects_changes_while_data_directory_is_missing() {
     let registry = start_registry();
     let _registered = registry.register("catalog", "v41", "a", "127.0.0.1:9001");
     let (data, moved) = (
@@ -82,7 +82,7 @@ fn replica_whose_data_directory_is_deleted_refuses_changes_until_it_is_back() {
     registry.until(&["cluster", "status"], |status| {
         status["alarms"]
             .to_string()
-            .contains("it was deleted or moved")
+            .contains("was deleted or moved")
     });
     let rejected = registry.run(&["switch", "catalog", "v41", "--timeout", SHORT_TIMEOUT]);
     assert_ne!(rejected.code, Some(0));
@@ -101,17 +101,17 @@ fn replica_whose_data_directory_is_deleted_refuses_changes_until_it_is_back() {
 }
 
 #[test]
-fn directory_that_lost_its_log_is_refused() {
+fn directory_that_lost_its_log_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("callers"), []).unwrap();
     let data_dir = directory.path().to_str().unwrap();
     let done = run(&["serve", "--listen", "127.0.0.1:0", "--data-dir", data_dir]);
     assert_ne!(done.code, Some(0));
     assert!(
-        done.stderr.contains("put the files back"),
+        done.stderr.contains("put the log files back"),
         "{}",
         done.stderr
     );
     let left = std::fs::read_dir(directory.path()).unwrap();
-    assert_eq!(left.count(), 1, "nothing was written");
+    assert_eq!(left.count(), 1, "no files should be created");
 }

@@ -1,4 +1,4 @@
-//! Clients with one endpoint, a TCP load balancer, leave a replica that is cut off from the others.
+//! Tests that clients behind a TCP load balancer fail over from a partitioned replica.
 
 use std::time::Duration;
 
@@ -13,17 +13,17 @@ use trimtab_tests::registry::Registry;
 
 use crate::process::{TRIMTAB, run, start, trimtab};
 
-/// A follower notices after this time that it is cut off. The leader must stay the same.
+/// How long a follower takes to detect a partition. Long enough to keep the leader stable.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Three replicas behind a load balancer.
 struct LoadBalancedCluster {
     balancer: Proxy,
-    /// The address of each replica for clients.
+    /// Each replica's client-facing address.
     addresses: Vec<String>,
-    /// The replicas reach each other through these proxies.
+    /// Proxies that carry traffic between replicas.
     links: Vec<Proxy>,
-    /// The position of the follower that gets the first connection of each command.
+    /// Index of the follower that receives each command's first connection.
     follower: usize,
     _replicas: Registry,
 }
@@ -55,7 +55,7 @@ impl LoadBalancedCluster {
         }
     }
 
-    /// Lets the balancer use all replicas, the follower first.
+    /// Adds every replica to the load balancer, with the follower first.
     fn use_all_replicas(&self) {
         let mut targets: Vec<&str> = self.addresses.iter().map(String::as_str).collect();
         targets.rotate_left(self.follower);
@@ -77,7 +77,7 @@ impl LoadBalancedCluster {
 }
 
 #[test]
-fn clients_behind_a_load_balancer_leave_a_replica_that_is_cut_off() {
+fn clients_behind_load_balancer_fail_over_from_partitioned_replica() {
     let mut registry = LoadBalancedCluster::start();
     let instances = ["v1", "v2"].map(|group| Instance::start(group, group));
     let _registered = instances.each_ref().map(|instance| {
@@ -99,7 +99,7 @@ fn clients_behind_a_load_balancer_leave_a_replica_that_is_cut_off() {
     while !watch.line().contains("v2 100%") {}
     let waits = registry.start_command(&["wait", "catalog", "v3", "--timeout=100s"]);
 
-    // All clients are connected to the follower.
+    // Partition the follower, which all clients are connected to.
     registry.links.remove(registry.follower);
     let rollback = registry.run(&["rollback", "catalog", "v2", "--wait"]);
     assert_eq!(rollback.code, Some(0), "{}", rollback.stderr);
@@ -111,8 +111,9 @@ fn clients_behind_a_load_balancer_leave_a_replica_that_is_cut_off() {
     let _v3 = registry.start_command(&["register", "catalog", "v3", &address]);
     assert!(waits.line().contains("1 ready"));
 
-    // The keepalives have moved, too. These commands bypass the balancer. Otherwise each of them
-    // would make the follower the next target again, also for the instances.
+    // Check that the keepalive streams failed over too. Query the leader directly, because
+    // `registry.run` would keep pointing the load balancer, and thus the instances, at the
+    // follower.
     let leader = &registry.addresses[(registry.follower + 2) % 3];
     wait_until("keepalive streams at the other replicas", || {
         let status = run(&["cluster", "status", "--output=json", "-e", leader]).json();
@@ -128,7 +129,7 @@ fn clients_behind_a_load_balancer_leave_a_replica_that_is_cut_off() {
 }
 
 #[test]
-fn commands_say_when_their_only_replica_is_cut_off() {
+fn commands_warn_when_their_only_replica_is_partitioned() {
     let mut registry = LoadBalancedCluster::start();
     let address = unused_address().to_string();
     let held = registry.start_command(&["register", "catalog", "v1", &address]);

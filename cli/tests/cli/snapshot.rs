@@ -1,4 +1,4 @@
-//! `trimtab snapshot`: saves, inspects and restores the state of a registry.
+//! Tests saving, inspecting and restoring registry state with `trimtab snapshot`.
 
 mod damaged_log;
 #[cfg(feature = "full")]
@@ -16,7 +16,7 @@ use trimtab_tests::registry::Registry;
 use crate::golden;
 use crate::process::{run, start, start_registry};
 
-/// Registers v41 and v42 of `catalog`, and switches all calls from v41 to v42.
+/// Starts a registry where `catalog` has been switched from v41 to v42.
 fn registry() -> (Registry, Vec<Process>) {
     let registry = start_registry();
     let held = vec![
@@ -37,8 +37,7 @@ fn names(directory: &str) -> Vec<String> {
     names
 }
 
-/// Whether a file of a data directory contains registry data: a log or a snapshot. Other files
-/// contain state of the replica.
+/// Returns `true` for log and snapshot files, as opposed to files that hold replica-local state.
 fn has_registry_data(file: &str) -> bool {
     file.ends_with(".wal") || file.ends_with(".snapshot")
 }
@@ -49,7 +48,7 @@ fn json(arguments: &[&str]) -> Value {
     run(&all).json()
 }
 
-/// Starts a replica with this data directory. Returns its process and its address.
+/// Starts a replica from `data_dir` and returns its process and address.
 fn serve(data_dir: &str) -> (Process, String) {
     let replica = start(&[
         "serve",
@@ -66,7 +65,7 @@ fn serve(data_dir: &str) -> (Process, String) {
 }
 
 #[test]
-fn a_snapshot_of_a_running_registry_becomes_another_registry() {
+fn live_snapshot_restores_as_new_cluster() {
     let (registry, held) = registry();
     let history = registry.json(&["history", "catalog"]);
     let file = registry.temp_path("registry.snap");
@@ -79,8 +78,8 @@ fn a_snapshot_of_a_running_registry_becomes_another_registry() {
     let restore = ["snapshot", "restore", &file, "--data-dir", &data];
     let restored = json(&[&restore[..], &["--settle-time", "0s"]].concat());
     golden::check_json("snapshot-restore.json", &restored);
-    let jumped = saved["index"].as_u64().unwrap() + 1_000_000_000;
-    assert_eq!(restored["revision"].as_u64(), Some(jumped));
+    let bumped = saved["index"].as_u64().unwrap() + 1_000_000_000;
+    assert_eq!(restored["revision"].as_u64(), Some(bumped));
     assert_ne!(restored["cluster_id"], saved["cluster_id"]);
 
     let (replica, address) = serve(&data);
@@ -91,17 +90,17 @@ fn a_snapshot_of_a_running_registry_becomes_another_registry() {
     };
     assert_eq!(there(&["history", "catalog"]), history);
     let view = there(&["resolve", "catalog"]);
-    assert_eq!(view["revision"].as_u64(), Some(jumped));
-    // `--force`, because no instance has renewed its lease at the restored registry.
+    assert_eq!(view["revision"].as_u64(), Some(bumped));
+    // Use `--force`, because no instance has renewed its lease since the restore.
     let rolled_back = there(&["rollback", "catalog", "--no-wait", "--force"]);
-    assert!(rolled_back["revision"].as_u64() > Some(jumped));
+    assert!(rolled_back["revision"].as_u64() > Some(bumped));
     let back = there(&["resolve", "catalog"]);
     assert_eq!(back["route"]["weights"]["v41"], 10_000);
     drop((replica, held));
 }
 
 #[test]
-fn switch_after_the_backup_has_an_alarm_while_the_old_release_still_runs() {
+fn outdated_restored_route_raises_alarm_while_old_release_runs() {
     let mut registry = start_registry();
     let _old = registry.register("catalog", "v2", "old", "127.0.0.1:9002");
     let file = registry.temp_path("yesterday.snap");
@@ -109,7 +108,7 @@ fn switch_after_the_backup_has_an_alarm_while_the_old_release_still_runs() {
 
     let _new = registry.register("catalog", "v9", "new", "127.0.0.1:9009");
     registry.json(&["switch", "catalog", "v9"]);
-    // The instances have the route by the time at which a later instance is registered.
+    // Registering another instance ensures that the instances have learned the new route.
     let _later = registry.register("catalog", "v9", "later", "127.0.0.1:9010");
     assert_eq!(registry.stop(1), Some(0));
 
@@ -211,7 +210,8 @@ fn services_released_since_the_backup_are_listed_and_rerouted() {
     }
     let status = registry.run(&["status"]).stdout;
     let words: Vec<&str> = status.split_whitespace().collect();
-    let reported = "names a group without a ready instance: cart, catalog, search. To see which groups can replace them: trimtab reroute --dry-run";
+    let reported = "routed to a group with no ready instances: cart, catalog, search. \
+                    To find replacement groups: trimtab reroute --dry-run";
     assert!(words.join(" ").contains(reported), "{status}");
 
     let weights = |service: &str| {
@@ -242,7 +242,7 @@ fn snapshot_commands_print_the_contents_and_the_next_step() {
             .unwrap_or_else(|| panic!("{}", saved.stdout))
             .to_owned()
     };
-    assert!(line("what").ends_with("running registry, confirmed by a quorum"));
+    assert!(line("type").ends_with("running registry, confirmed by a quorum"));
     assert!(line("contents").ends_with("1 service, 2 groups, 2 instances"));
     assert_eq!(run(&["snapshot", "inspect", &file]).stdout, saved.stdout);
     let data = registry.temp_path("restored");
@@ -252,13 +252,14 @@ fn snapshot_commands_print_the_contents_and_the_next_step() {
             .stdout
             .starts_with("restored 1 service, 2 groups, 2 instances into ")
     );
-    let next =
-        format!("start it: trimtab serve --id 1 --advertise 127.0.0.1:7070 --data-dir {data}");
+    let next = format!(
+        "to start the replica: trimtab serve --id 1 --advertise 127.0.0.1:7070 --data-dir {data}"
+    );
     assert!(restored.stderr.contains(&next), "{}", restored.stderr);
 }
 
 #[test]
-fn data_directory_is_read_only_while_its_replica_is_stopped() {
+fn reading_data_directory_requires_stopped_replica() {
     let (mut registry, held) = registry();
     let (data, file) = (
         registry.data_dir(1).display().to_string(),
@@ -293,14 +294,17 @@ fn data_directory_is_read_only_while_its_replica_is_stopped() {
     let missing = run(&["snapshot", "inspect", "--data-dir", &nowhere]);
     assert_eq!(missing.code, Some(1));
     assert!(
-        missing.stderr.contains("there is no "),
+        missing.stderr.contains("no log found"),
         "{}",
         missing.stderr
     );
-    assert!(!Path::new(&nowhere).exists(), "it creates nothing");
+    assert!(
+        !Path::new(&nowhere).exists(),
+        "inspect should not create it"
+    );
 }
 
-/// The files contain the addresses of all instances.
+/// These files are sensitive because they list every instance's address.
 #[cfg(unix)]
 #[test]
 fn data_and_snapshots_are_not_readable_by_other_users() {
@@ -315,8 +319,8 @@ fn data_and_snapshots_are_not_readable_by_other_users() {
         let names = names(data).into_iter();
         names.map(|name| format!("{data}/{name}")).collect()
     };
-    let is_closed = |data: &str| {
-        // A running replica can rename a temporary file after it was listed.
+    let is_private = |data: &str| {
+        // The running replica may rename a temporary file after we list it.
         let files = files_in(data).into_iter().map(fs::metadata);
         let files = files.filter_map(|file| match file {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -327,13 +331,13 @@ fn data_and_snapshots_are_not_readable_by_other_users() {
     };
     registry.json(&["snapshot", "save", &file]);
     assert_eq!((mode(&data), mode(&file)), (0o700, 0o600));
-    assert!(is_closed(&data));
+    assert!(is_private(&data));
     let restored = registry.temp_path("restored");
     json(&["snapshot", "restore", &file, "--data-dir", &restored]);
     assert_eq!(mode(&restored), 0o700);
-    assert!(is_closed(&restored));
-    // At the next start, the replica restricts the mode of its own files. It does not change the
-    // mode of the directory, which may contain other files.
+    assert!(is_private(&restored));
+    // On startup, the replica restricts its own files' permissions. It leaves the directory's
+    // alone, since that may contain other files.
     let copied = files_in(&data).into_iter();
     for file in copied.filter(|file| has_registry_data(file)) {
         fs::set_permissions(file, PermissionsExt::from_mode(0o644)).unwrap();
@@ -341,11 +345,11 @@ fn data_and_snapshots_are_not_readable_by_other_users() {
     fs::set_permissions(&data, PermissionsExt::from_mode(0o755)).unwrap();
     registry.start(&[1]);
     assert_eq!(mode(&data), 0o755);
-    assert!(is_closed(&data));
+    assert!(is_private(&data));
 }
 
 #[test]
-fn existing_files_are_overwritten_only_by_force() {
+fn overwriting_existing_file_requires_force() {
     let (registry, _registered) = registry();
     let file = registry.temp_path("registry.snap");
     fs::write(&file, "precious").unwrap();
@@ -359,7 +363,7 @@ fn existing_files_are_overwritten_only_by_force() {
     let before = names(&data);
     let rejected = run(&["snapshot", "restore", &file, "--data-dir", &data]);
     assert_eq!(rejected.code, Some(1));
-    let reported = "is not empty: it has ";
+    let reported = "is not empty (found ";
     assert!(rejected.stderr.contains(reported), "{}", rejected.stderr);
     assert_eq!(names(&data), before);
 }

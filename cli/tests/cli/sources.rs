@@ -1,4 +1,4 @@
-//! `trimtab source`, and the teardown of a group that comes from a source.
+//! Tests for `trimtab source`, and for tearing down a group that a source manages.
 
 use tonic::transport::Endpoint;
 use trimtab_proto::v1::SourceInstance;

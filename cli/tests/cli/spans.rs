@@ -1,4 +1,5 @@
-//! Following connections, streams, proposals and rollouts through a replica's debug log.
+//! Tests that spans correlate connections, streams, proposals and rollouts in a replica's debug
+//! log.
 
 use std::fs;
 

@@ -1,5 +1,5 @@
-//! Replicas that have different data: after a start from an old copy, or after a restore on each
-//! machine.
+//! Tests replicas that diverge after starting from an old copy of their data or restoring
+//! separately.
 
 use std::fs;
 use std::path::Path;
@@ -19,7 +19,7 @@ fn copy_directory(from: &Path, to: &Path) {
     }
 }
 
-/// Repeats a command until `expected` accepts its result.
+/// Retries a command until its output satisfies `expected`.
 fn until(
     what: &str,
     command: impl Fn() -> CommandOutput,
@@ -38,7 +38,7 @@ fn succeeds(registry: &Registry, ids: &[u64], arguments: &[&str]) -> CommandOutp
 }
 
 #[test]
-fn replica_with_changes_that_the_others_lost_stops_and_its_message_leads_back() {
+fn diverged_replica_stops_and_logs_working_recovery_steps() {
     let mut registry = Harness::replicas(3).spawn(TRIMTAB);
     let endpoints = registry.endpoints();
     let _instances =
@@ -83,7 +83,12 @@ fn replica_with_changes_that_the_others_lost_stops_and_its_message_leads_back() 
     let mut old_leader = KillOnDrop(command.spawn().unwrap());
     let ended = wait_until("replica 1 to stop", || {
         let response = registry.run_at(&[1], &["resolve", "catalog", "--timeout", "200ms"]);
-        assert_ne!(response.code, Some(0), "it serves {}", response.stdout);
+        assert_ne!(
+            response.code,
+            Some(0),
+            "diverged replica served {}",
+            response.stdout
+        );
         old_leader.0.try_wait().unwrap()
     });
     let message = fs::read_to_string(&log).unwrap();
@@ -93,11 +98,11 @@ fn replica_with_changes_that_the_others_lost_stops_and_its_message_leads_back() 
 
     let status = registry.run_at(&[2, 3], &["cluster", "status"]).stdout;
     let status = Vec::from_iter(status.split_whitespace()).join(" ");
-    assert!(status.contains("may have the only copy"), "{status}");
+    assert!(status.contains("may hold the only copy"), "{status}");
 
-    // A supervisor would start it again.
+    // Restart the replica, as a process supervisor would.
     let again = run(&[&serve[..], &[data]].concat());
-    assert!(again.stderr.contains("does not start"), "{}", again.stderr);
+    assert!(again.stderr.contains("won't start"), "{}", again.stderr);
 
     let saved = format!("{data}.snap");
     let save = run(&["snapshot", "save", &saved, "--data-dir", data]);
@@ -119,7 +124,7 @@ impl Drop for KillOnDrop {
 fn assert_rejected(endpoints: &str, reason: &str) {
     for command in [&["status"][..], &["rollback", "catalog"]] {
         let command = [command, &["--endpoints", endpoints]].concat();
-        // On a loaded machine, a replica may answer too late to be compared.
+        // Retry, because a replica on a busy machine may respond too late for the cluster ID check.
         let rejected = until(
             reason,
             || run(&command),
@@ -130,7 +135,7 @@ fn assert_rejected(endpoints: &str, reason: &str) {
 }
 
 #[test]
-fn restore_on_each_machine_raises_an_alarm_and_commands_refuse_the_endpoints() {
+fn separate_restores_raise_alarm_and_commands_reject_mixed_endpoints() {
     let registry = start_registry();
     let file = registry.temp_path("backup.snap");
     registry.json(&["snapshot", "save", &file]);
@@ -167,7 +172,7 @@ fn restore_on_each_machine_raises_an_alarm_and_commands_refuse_the_endpoints() {
 }
 
 #[test]
-fn commands_refuse_endpoints_that_run_copies_of_one_data_directory() {
+fn commands_reject_endpoints_with_cloned_data_directories() {
     let mut registry = start_registry();
     registry.kill(1);
     let copy = registry.temp_path("copy");
@@ -176,5 +181,5 @@ fn commands_refuse_endpoints_that_run_copies_of_one_data_directory() {
     let address = trimtab_tests::address::unused_address().to_string();
     let _clone: Process = start(&["serve", "--listen", &address, "--data-dir", &copy]);
     let endpoints = format!("{},{address}", registry.endpoints());
-    assert_rejected(&endpoints, "copies of one data directory");
+    assert_rejected(&endpoints, "copies of the same data directory");
 }

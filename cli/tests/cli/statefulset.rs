@@ -1,5 +1,5 @@
-//! Replicas whose settings never change, as in a StatefulSet: lost volumes, probes, and host names
-//! with old addresses.
+//! Tests replicas with fixed flags, as in a StatefulSet: lost volumes, probes and stale DNS
+//! records.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, SocketAddrV4, TcpStream};
@@ -14,7 +14,7 @@ use trimtab_tests::registry::Registry;
 
 use crate::process::{TRIMTAB, run, start, trimtab};
 
-/// The status code of a probe. `None`: no answer.
+/// Returns a probe's HTTP status, or `None` if there's no response.
 pub(crate) fn probe(http: SocketAddr, path: &str) -> Option<u16> {
     let mut stream = TcpStream::connect(http).ok()?;
     let request = format!("GET {path} HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n");
@@ -24,20 +24,20 @@ pub(crate) fn probe(http: SocketAddr, path: &str) -> Option<u16> {
     response.split(' ').nth(1)?.parse().ok()
 }
 
-/// Starts a replica with an empty directory. Returns its HTTP address when it waits for `readmit`.
+/// Wipes and restarts a replica, and returns its HTTP address once it's waiting for `readmit`.
 fn lose_volume(registry: &mut Registry, id: u64) -> SocketAddr {
     registry.lose_data(id);
     let http = unused_address();
     registry.launch_with(id, trimtab(&[]), &["--http", &http.to_string()]);
     let command = format!("trimtab cluster readmit {id}");
-    wait_until("the replica to name the command", || {
+    wait_until("the replica to suggest readmit", || {
         let status = registry.run_at(&[id], &["cluster", "status", "--timeout", "1s"]);
         status.stderr.contains(&command).then_some(())
     });
     http
 }
 
-/// Runs `trimtab cluster` until its exit code is `code`. An election may delay that.
+/// Retries `trimtab cluster` until it exits with `code`, to ride out elections.
 fn cluster(registry: &Registry, code: i32, arguments: &[&str]) -> CommandOutput {
     let arguments = [&["cluster"], arguments, &["--output", "json"]].concat();
     wait_until(&arguments.join(" "), || {
@@ -51,11 +51,11 @@ fn changes(registry: &Registry) -> usize {
 }
 
 #[test]
-fn replica_that_lost_its_volume_waits_and_is_readmitted_from_any_step() {
+fn readmit_of_wiped_replica_resumes_from_any_step() {
     let mut registry = Harness::replicas(3).spawn(TRIMTAB);
     let address = registry.address(3);
     let (remove, add) = (["remove", "3"], ["add", &address]);
-    // An interrupted `readmit` leaves the same members as these commands.
+    // These commands simulate a `readmit` that was interrupted at each step.
     for earlier in [&[][..], &[remove], &[remove, add]] {
         let http = lose_volume(&mut registry, 3);
         assert_eq!(probe(http, "/livez"), Some(200));
@@ -68,7 +68,7 @@ fn replica_that_lost_its_volume_waits_and_is_readmitted_from_any_step() {
         assert_eq!(probe(http, "/readyz"), Some(200));
     }
 
-    // A removed replica stops. It returns only without its data.
+    // A removed replica exits, and can only rejoin with an empty data directory.
     cluster(&registry, 0, &remove);
     assert_eq!(registry.wait(3).code(), Some(1));
     let rejected = cluster(&registry, 1, &["readmit", "3"]).stderr;
@@ -76,29 +76,29 @@ fn replica_that_lost_its_volume_waits_and_is_readmitted_from_any_step() {
     lose_volume(&mut registry, 3);
     cluster(&registry, 0, &["readmit", "3"]);
 
-    // Without replica 1, a change needs the vote of replica 3.
+    // With replica 1 down, this change only commits if replica 3 is a voter again.
     registry.kill(1);
     cluster(&registry, 0, &["remove", "1"]);
 }
 
 #[test]
-fn readmit_changes_nothing_unless_the_replica_waits_and_the_others_have_a_quorum() {
+fn readmit_requires_waiting_replica_and_quorum() {
     let mut registry = Harness::replicas(3).spawn(TRIMTAB);
     for id in ["1", "2", "3"] {
         let rejected = cluster(&registry, 1, &["readmit", id]).stderr;
-        assert!(rejected.contains("runs with its data"), "{rejected}");
+        assert!(rejected.contains("with its data intact"), "{rejected}");
     }
     cluster(&registry, 1, &["readmit", "9"]).assert_error(1, "not_found");
     registry.kill(3);
     let rejected = cluster(&registry, 1, &["readmit", "3"]).stderr;
-    assert!(rejected.contains("no replica answers"), "{rejected}");
+    assert!(rejected.contains("failed to reach a replica"), "{rejected}");
     let other = registry.address(2);
     let rejected = cluster(&registry, 1, &["readmit", "3", "--address", &other]).stderr;
-    assert!(rejected.contains("not replica 3"), "{rejected}");
+    assert!(rejected.contains("but found replica 2"), "{rejected}");
 
     lose_volume(&mut registry, 3);
     registry.kill(2);
-    // Replica 1 has noticed that it has no quorum.
+    // Wait for replica 1 to notice that it has lost quorum.
     cluster(&registry, 3, &["status"]).assert_error(3, "unavailable");
     let rejected = registry.run_at(&[1], &["cluster", "readmit", "3", "--timeout", "1s"]);
     assert_ne!(rejected.code, Some(0), "{}", rejected.stdout);
@@ -120,12 +120,12 @@ fn replicas_that_lose_their_volumes_one_after_another_create_a_new_cluster() {
 }
 
 #[test]
-fn connection_to_an_old_address_that_another_replica_has_now_is_replaced() {
+fn replica_reconnects_when_stale_dns_points_to_wrong_peer() {
     let directory = tempfile::tempdir().unwrap();
     let listen = [(); 3].map(|()| unused_address().to_string());
-    // The proxy stands for the DNS record of replica 3: a change affects only new connections.
+    // The proxy simulates replica 3's DNS record, in that changes only affect new connections.
     let record = Proxy::start(&[&listen[2]]);
-    // An IPv4 address as one number goes through the resolver, as a host name does.
+    // An IPv4 address written as a single integer goes through the resolver, like a hostname.
     let address: SocketAddrV4 = record.address().parse().unwrap();
     let name = format!("{}:{}", address.ip().to_bits(), address.port());
     let peers = format!("1={},2={},3={name}", listen[0], listen[1]);
@@ -144,7 +144,7 @@ fn connection_to_an_old_address_that_another_replica_has_now_is_replaced() {
         replica.line();
     }
     let wait_for_responses_from = |expected: Value| {
-        wait_until(&format!("the answers of {expected}"), || {
+        wait_until(&format!("responses from {expected}"), || {
             let status = run(&[
                 "cluster",
                 "status",

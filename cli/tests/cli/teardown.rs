@@ -1,11 +1,11 @@
-//! `trimtab teardown --wait` waits until the group is no longer used.
+//! Tests that `trimtab teardown --wait` waits for the group to become idle.
 
 use trimtab_tests::instance::Instance;
 
 use crate::process::start_registry;
 
 #[test]
-fn teardown_with_wait_waits_for_the_quiet_time() {
+fn teardown_waits_for_idle_period() {
     let registry = start_registry();
     let instances = ["v1", "v2"].map(|group| Instance::start(group, group));
     let _registered = instances.each_ref().map(|instance| {
@@ -23,7 +23,7 @@ fn teardown_with_wait_waits_for_the_quiet_time() {
     let rejected = teardown(&["--idle-for=10m", "--wait", "--timeout=4s"]);
     assert_eq!(rejected.code, Some(3), "{}", rejected.stderr);
     assert!(
-        rejected.stderr.contains("was called"),
+        rejected.stderr.contains("received a request"),
         "{}",
         rejected.stderr
     );

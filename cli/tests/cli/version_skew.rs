@@ -1,4 +1,4 @@
-//! The CLI doesn't erase route settings from a newer release.
+//! Tests that the CLI doesn't erase route settings introduced by a newer release.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -65,7 +65,7 @@ fn newer_registry(policy: &[u8], rule: &[u8]) -> Server {
 }
 
 #[test]
-fn edit_is_refused_only_if_it_would_erase_a_newer_setting() {
+fn edit_is_rejected_only_if_it_would_erase_a_newer_setting() {
     let new_setting = newer_registry(NEW_FIELD, &[]);
     let new_balancing = newer_registry(NEW_BALANCING, &[]);
     let new_rule = newer_registry(&[], NEW_FIELD);

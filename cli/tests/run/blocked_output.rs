@@ -1,4 +1,4 @@
-//! Checks, keepalives and signals work while no process reads the output.
+//! Tests that health checks, keepalives and signals keep working while output is blocked.
 
 use std::io::Write;
 use std::os::fd::OwnedFd;
@@ -13,7 +13,7 @@ use trimtab_tests::eventually::{WAIT_TIMEOUT, eventually};
 use crate::fixture::{Fixture, SERVICE};
 use crate::supervisor::trimtab;
 
-/// Returns a socket on which each write blocks, and its other end.
+/// Returns the writer and reader of a full socket, on which every write blocks.
 fn full_socket() -> (OwnedFd, UnixStream) {
     let (mut writer, reader) = UnixStream::pair().unwrap();
     writer.set_nonblocking(true).unwrap();
@@ -37,7 +37,7 @@ async fn run_checks_and_stops_its_program_while_stderr_blocks() {
     let mut program = fixture.control.program().await;
     program.send("serve").await;
     fixture.wait_for_status(InstanceStatus::Ready).await;
-    program.send("ill").await;
+    program.send("unhealthy").await;
     fixture.wait_for_status(InstanceStatus::Starting).await;
     terminate(&child);
     program.until("signal TERM").await;
@@ -59,7 +59,7 @@ async fn register_deregisters_on_sigterm_while_stdout_blocks() {
         .stdout(stdout);
     let mut child = command.spawn().unwrap();
     fixture.wait_for_status(InstanceStatus::Ready).await;
-    // The command handles signals only after it has received the answer to its registration.
+    // The command only installs its signal handlers once the registration response arrives.
     let status = format!("/proc/{}/status", child.id().unwrap());
     let caught = async || {
         let status = std::fs::read_to_string(&status).unwrap();
@@ -67,7 +67,7 @@ async fn register_deregisters_on_sigterm_while_stdout_blocks() {
         u64::from_str_radix(mask.unwrap().trim(), 16).unwrap()
     };
     let term = 1 << (Signal::TERM.as_raw() - 1);
-    eventually("a handler of SIGTERM", caught, |mask| mask & term != 0).await;
+    eventually("a SIGTERM handler", caught, |mask| mask & term != 0).await;
     terminate(&child);
     let status = timeout(WAIT_TIMEOUT, child.wait()).await.unwrap().unwrap();
     assert_eq!(status.code(), Some(0));

@@ -6,7 +6,7 @@ use trimtab_tests::watch_stream::Watch;
 
 use crate::fixture::SERVICE;
 
-/// The id of the caller. Its name in the list of laggards contains this id.
+/// The caller's ID, which is part of its name in the list of lagging callers.
 pub(crate) const NAME: &str = "slow-caller";
 
 pub(crate) struct Caller(Watch);
@@ -18,8 +18,7 @@ impl Caller {
         Self(watch)
     }
 
-    /// Waits for a view in which the first instance has this status. `None`: for a view without
-    /// instances.
+    /// Waits for a view whose first instance has the `expected` status, or an empty view if `None`.
     pub(crate) async fn until(&mut self, expected: Option<InstanceStatus>) -> View {
         loop {
             let (_, view) = self.0.next_view().await;

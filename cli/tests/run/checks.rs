@@ -1,4 +1,4 @@
-//! Health checks: when a program is registered, and how later checks change its status.
+//! Tests how health checks control an instance's registration and status.
 
 use rustix::process::Signal;
 use trimtab_client::Error;
@@ -8,18 +8,18 @@ use trimtab_tests::proxy::Proxy;
 use crate::fixture::Fixture;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_program_is_ready_when_its_check_passes_and_not_before() {
+async fn instance_is_ready_only_after_health_check_passes() {
     let fixture = Fixture::new().await;
     let (mut supervisor, mut program) = fixture.start(&["--check", "/health"]).await;
-    program.send("ill").await;
+    program.send("unhealthy").await;
     program.send("serve").await;
-    // The second check starts only after the supervisor has handled the result of the first one.
-    program.until("asked").await;
-    program.until("asked").await;
+    // Wait for a second check, which proves that the supervisor has handled the first result.
+    program.until("requested").await;
+    program.until("requested").await;
     assert_eq!(fixture.instances().await, []);
     assert_eq!(supervisor.count("registered"), 0);
 
-    program.send("well").await;
+    program.send("healthy").await;
     let message = supervisor.event("registered").await;
     assert_eq!(message, format!("registered at {}", fixture.address));
     let instances = fixture.instances().await;
@@ -34,26 +34,26 @@ async fn a_program_is_ready_when_its_check_passes_and_not_before() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flapping_check_makes_it_unready_and_never_takes_it_out() {
+async fn flapping_check_toggles_readiness_without_deregistering() {
     let fixture = Fixture::new().await;
     let flags = ["--check", "/health", "--failure-threshold", "2"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
     let lease = fixture.wait_for_status(InstanceStatus::Ready).await;
     for _ in 0..3 {
-        program.send("ill").await;
+        program.send("unhealthy").await;
         let message = supervisor.event("unready").await;
-        assert!(message.contains("2 checks failed"), "{message}");
-        assert!(message.contains("answered 503"), "{message}");
+        assert!(message.contains("2 failed health checks"), "{message}");
+        assert!(message.contains("returned 503"), "{message}");
         assert_eq!(
             fixture.wait_for_status(InstanceStatus::Starting).await,
             lease
         );
         let reason = &fixture.instances().await[0].not_ready_reason;
         assert!(
-            reason.ends_with("/health: answered 503 Service Unavailable"),
+            reason.ends_with("/health: returned 503 Service Unavailable"),
             "{reason}"
         );
-        program.send("well").await;
+        program.send("healthy").await;
         supervisor.event("ready").await;
         assert_eq!(fixture.wait_for_status(InstanceStatus::Ready).await, lease);
     }
@@ -61,7 +61,7 @@ async fn a_flapping_check_makes_it_unready_and_never_takes_it_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_grpc_server_is_asked_for_its_health() {
+async fn grpc_health_check_marks_instance_ready() {
     let fixture = Fixture::new().await;
     let (mut supervisor, mut program) = fixture.start(&["--check", "grpc"]).await;
     program.send("serve-grpc").await;
@@ -86,7 +86,7 @@ async fn program_that_is_never_ready_is_stopped_with_exit_code_124() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn program_that_warms_up_takes_its_address_from_a_dead_instance() {
+async fn starting_instance_evicts_dead_instance_at_same_address() {
     let fixture = Fixture::new().await;
     let (catalog, program) = fixture.start_registered(&[]).await;
     catalog.signal(Signal::KILL);
@@ -94,20 +94,20 @@ async fn program_that_warms_up_takes_its_address_from_a_dead_instance() {
 
     let flags = ["--service", "billing", "--check", "/health"];
     let (mut billing, mut program) = fixture.start(&flags).await;
-    program.send("ill").await;
+    program.send("unhealthy").await;
     program.send("serve").await;
-    // The lease of the dead instance would expire only after ten minutes.
+    // The dead instance's lease lasts ten minutes, so its removal can't be due to expiry.
     fixture.wait_until_gone().await;
     let operator = fixture.cluster.operator();
     let route = operator.route("billing").await;
     assert!(matches!(route, Err(Error::NotFound(_))), "{route:?}");
     let output = route.unwrap_err().to_string();
     assert!(
-        output.contains("none of its instances was ready"),
+        output.contains("none of its instances has become ready"),
         "{output}"
     );
 
-    program.send("well").await;
+    program.send("healthy").await;
     billing.event("registered").await;
     let route = operator.route("billing").await.unwrap();
     assert_eq!(
@@ -117,10 +117,10 @@ async fn program_that_warms_up_takes_its_address_from_a_dead_instance() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn program_that_warms_up_leaves_a_live_instance_at_its_address() {
+async fn starting_instance_does_not_evict_live_instance_at_same_address() {
     let fixture = Fixture::new().await;
     let (_first, mut serving) = fixture.start_registered(&[]).await;
-    serving.send("ill").await;
+    serving.send("unhealthy").await;
     let lease = fixture.wait_for_status(InstanceStatus::Ready).await;
 
     let (mut second, _waiting) = fixture.start(&["--check", "/health"]).await;
@@ -129,12 +129,12 @@ async fn program_that_warms_up_leaves_a_live_instance_at_its_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn program_behind_a_port_proxy_starts_and_is_ready_only_when_it_listens() {
+async fn instance_behind_port_proxy_is_ready_only_once_listening() {
     let fixture = Fixture::new().await;
     let proxy = Proxy::start(&[&fixture.address]);
     let (mut supervisor, _program) = fixture.start(&["--address", &proxy.address()]).await;
     let message = supervisor.event("check_pending").await;
-    assert!(message.contains("has closed the connection"), "{message}");
+    assert!(message.contains("closed by the port's proxy"), "{message}");
     let _server = tokio::net::TcpListener::bind(&fixture.address)
         .await
         .unwrap();

@@ -1,5 +1,4 @@
-//! `trimtab run` as process 1 of a container. The test creates only the PID namespace of a
-//! container.
+//! Tests `trimtab run` as PID 1, using a PID namespace in place of a container.
 
 use rustix::process::Signal;
 use tokio::process::Command;
@@ -10,7 +9,7 @@ use crate::supervisor::Supervisor;
 const UNSHARE: [&str; 4] = ["--pid", "--fork", "--mount-proc", "--kill-child"];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn process_1_reaps_orphans_and_is_the_last_to_end() {
+async fn pid_1_reaps_orphans_and_exits_last() {
     let fixture = Fixture::new().await;
     let mut command = Command::new("unshare");
     command
@@ -21,7 +20,7 @@ async fn process_1_reaps_orphans_and_is_the_last_to_end() {
     fixture.arguments(&mut command, &[]);
     let mut supervisor = Supervisor::start(command);
     let mut program = fixture.control.program().await;
-    // Threads use process ids too, so the id can be larger than 2.
+    // Threads consume PIDs too, so the child's PID can be greater than 2.
     assert!(program.process < 100, "not in a new PID namespace");
     program.send("serve").await;
     supervisor.event("registered").await;

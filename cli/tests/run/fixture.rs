@@ -1,4 +1,4 @@
-//! A registry with one replica, an address for a program, and the status of its instance.
+//! A fixture that runs test programs under `trimtab run` against a single-replica registry.
 
 use tokio::process::Command;
 use trimtab_client::Error;
@@ -10,13 +10,12 @@ use trimtab_tests::eventually::eventually;
 use crate::supervisor::{Supervisor, trimtab};
 use crate::test_program::{self, Control, TestProgram};
 
-/// The service of all programs in these tests.
+/// The service that test programs register under by default.
 pub(crate) const SERVICE: &str = "catalog";
 
-/// The flags of each `trimtab run`.
+/// Flags passed to every `trimtab run`.
 const FLAGS: [&str; 4] = ["--check-interval", "50ms", "--output", "json"];
-/// Flags with these values, unless a test sets them. The TTL is long, so that no lease expires
-/// during a test.
+/// Default flags that a test can override. The long TTL keeps leases from expiring mid-test.
 const DEFAULTS: [[&str; 2]; 5] = [
     ["--drain-delay", "0s"],
     ["--service", SERVICE],
@@ -28,9 +27,9 @@ const DEFAULTS: [[&str; 2]; 5] = [
 pub(crate) struct Fixture {
     pub(crate) cluster: Cluster,
     pub(crate) control: Control,
-    /// The address on which the program must listen.
+    /// The test program's listen address.
     pub(crate) address: String,
-    /// The command that starts the test program, if `trimtab run` does not start it directly.
+    /// An optional wrapper command that launches the test program.
     pub(crate) launcher: &'static [&'static str],
 }
 
@@ -48,14 +47,14 @@ impl Fixture {
         }
     }
 
-    /// Returns the command `trimtab run` with a test program. `flags` overrule the defaults.
+    /// Builds a `trimtab run` command for the test program, with `flags` overriding the defaults.
     pub(crate) fn command(&self, flags: &[&str]) -> Command {
         let mut command = trimtab();
         self.arguments(&mut command, flags);
         command
     }
 
-    /// Adds the arguments of [`Fixture::command`] to another command, which must start `trimtab`.
+    /// Appends the arguments from [`Fixture::command`] to a custom command that launches `trimtab`.
     pub(crate) fn arguments(&self, command: &mut Command, flags: &[&str]) {
         let (variable, value) = self.control.environment();
         command.arg("run").args(FLAGS);
@@ -81,7 +80,7 @@ impl Fixture {
         (supervisor, self.control.program().await)
     }
 
-    /// As [`Fixture::start`]. Also lets the program serve, and waits until it is registered.
+    /// Like [`Fixture::start`], but also starts serving and waits for registration.
     pub(crate) async fn start_registered(&self, flags: &[&str]) -> (Supervisor, TestProgram) {
         let (mut supervisor, mut program) = self.start(flags).await;
         program.send("serve").await;
@@ -89,7 +88,7 @@ impl Fixture {
         (supervisor, program)
     }
 
-    /// The instances of the service, with their leases.
+    /// Returns the service's instances and their leases.
     pub(crate) async fn instances(&self) -> Vec<InstanceDetail> {
         match self.cluster.operator().describe(SERVICE).await {
             Ok(status) => status.instances,
@@ -98,7 +97,8 @@ impl Fixture {
         }
     }
 
-    /// Waits until an instance has this status. Returns the lease of the first instance.
+    /// Waits for any instance to reach the `expected` status, and returns the first instance's
+    /// lease.
     pub(crate) async fn wait_for_status(&self, expected: InstanceStatus) -> u64 {
         let has_status = |instances: &Vec<InstanceDetail>| {
             instances
@@ -110,7 +110,7 @@ impl Fixture {
         instances[0].lease
     }
 
-    /// Waits until the service has no instance.
+    /// Waits until the service has no instances.
     pub(crate) async fn wait_until_gone(&self) {
         eventually(
             "no instance",

@@ -1,5 +1,4 @@
-//! The command line of `trimtab run`. If it is invalid, the command reports the reason and does not
-//! start the program.
+//! Tests that `trimtab run` reports invalid arguments without starting the application.
 
 use std::process::Stdio;
 
@@ -8,7 +7,7 @@ use trimtab_tests::address::unused_address;
 
 use crate::supervisor::trimtab;
 
-/// Exit code and stderr of `trimtab run` with these arguments.
+/// Runs `trimtab run` and returns its exit code and stderr.
 async fn run(arguments: &[&str]) -> (i32, String) {
     let output = trimtab().arg("run").args(arguments).output().await.unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
@@ -18,7 +17,7 @@ async fn run(arguments: &[&str]) -> (i32, String) {
 const NAME_FLAGS: [&str; 4] = ["--service", "catalog", "--group", "v1"];
 
 #[tokio::test]
-async fn an_unreadable_command_line_is_usage() {
+async fn invalid_command_line_is_a_usage_error() {
     let port = ["--port", "80"];
     for arguments in [
         // No program, or no `--` before it.
@@ -47,7 +46,7 @@ async fn an_unreadable_command_line_is_usage() {
 }
 
 #[tokio::test]
-async fn an_invalid_flag_is_named_before_the_program_is_started() {
+async fn invalid_flag_is_reported_before_application_starts() {
     for (flags, output) in [
         ("--port 0", "port 0"),
         ("--address web-1", "--address"),
@@ -67,7 +66,7 @@ async fn an_invalid_flag_is_named_before_the_program_is_started() {
 }
 
 #[tokio::test]
-async fn missing_program_has_the_exit_code_of_a_shell() {
+async fn exec_failures_use_shell_exit_codes() {
     let address = ["--address", "127.0.0.1:80"];
     let (code, stderr) =
         run(&[&NAME_FLAGS[..], &address, &["--", "no-such-program"]].concat()).await;
@@ -81,7 +80,7 @@ async fn missing_program_has_the_exit_code_of_a_shell() {
 }
 
 #[tokio::test]
-async fn program_does_not_start_while_another_process_has_its_address() {
+async fn application_does_not_start_if_address_is_in_use() {
     let other = tokio::net::TcpListener::bind(unused_address())
         .await
         .unwrap();
@@ -120,7 +119,7 @@ async fn stdin_and_stdout_are_passed_to_the_program() {
     assert!(stderr.contains("trimtab run catalog v1 "), "{stderr}");
 }
 
-/// The exit code can be that of the program, so no code shows that a restart is useless.
+/// `trimtab run` passes through the application's exit code, so no code can mean "don't restart".
 #[test]
 fn systemd_unit_restarts_after_each_failure() {
     let unit = include_str!("../../../deploy/catalog.service");

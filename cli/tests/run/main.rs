@@ -1,10 +1,10 @@
-//! Tests of `trimtab run` with real processes, signals and a registry.
+//! End-to-end tests for `trimtab run`, with real processes, signals and a registry.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    reason = "what a test sets up must succeed; clippy knows test functions only"
+    reason = "test helpers may panic, but clippy only exempts test functions"
 )]
 
 mod blocked_output;

@@ -1,4 +1,4 @@
-//! The three services of `docs/start/rust.md` as processes, with the commands of a deploy script.
+//! Deploys the three example services from `docs/start/rust.md` as real processes.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use trimtab_tests::registry::Registry;
 
 const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
 
-/// The caller comes first, because services can start in any order.
+/// Callers are listed before their dependencies, to verify that startup order doesn't matter.
 const SERVICES: [&str; 3] = ["storefront", "inventory", "prices"];
 
 struct Shop {
@@ -28,7 +28,7 @@ struct Shop {
     http: ClientWithMiddleware,
 }
 
-/// Visitors that call the storefront. Each stops at its first error.
+/// Simulated users that send requests to the storefront. Each stops at its first error.
 struct Load {
     requests: Arc<AtomicU64>,
     users: Vec<JoinHandle<()>>,
@@ -118,10 +118,10 @@ impl Shop {
 impl Load {
     fn assert_continues(&self) {
         let goal = self.requests.load(Ordering::Relaxed) + 50;
-        wait_until("more calls", || {
+        wait_until("more requests", || {
             assert!(
                 !self.users.iter().any(JoinHandle::is_finished),
-                "a call has failed"
+                "a request failed"
             );
             (self.requests.load(Ordering::Relaxed) >= goal).then_some(())
         });
@@ -163,17 +163,17 @@ fn assert_deploys_drop_no_requests(has_tls: bool) {
 }
 
 #[test]
-fn releases_fail_no_call_without_tls() {
+fn releases_drop_no_requests_in_plaintext() {
     assert_deploys_drop_no_requests(false);
 }
 
 #[test]
-fn releases_fail_no_call_with_tls() {
+fn releases_drop_no_requests_with_tls() {
     assert_deploys_drop_no_requests(true);
 }
 
 #[test]
-fn teardown_ends_an_instance_with_an_endless_stream() {
+fn teardown_stops_instance_with_endless_stream() {
     let shop = Shop::start(1, false);
     let [_storefront, mut old, _prices] = SERVICES.map(|service| shop.deploy(service, "v1"));
     shop.wait_until_ready();
@@ -192,11 +192,12 @@ fn teardown_ends_an_instance_with_an_endless_stream() {
     let rest = shop
         .runtime
         .block_on(async { timeout(WAIT_TIMEOUT, stream.bytes()).await });
-    rest.expect("the stream ends").expect_err("it is cut off");
+    rest.expect("stream should end")
+        .expect_err("stream should be aborted");
 }
 
 #[test]
-fn instance_under_trimtab_run_serves_as_that_command_registers_it() {
+fn supervised_instance_defers_registration_and_tls_mode_to_trimtab_run() {
     let shop = Shop::start(1, true);
     let _others = ["storefront", "inventory"].map(|service| shop.deploy(service, "v1"));
 

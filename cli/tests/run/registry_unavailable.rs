@@ -1,4 +1,4 @@
-//! A program runs without a registry, and is registered as soon as the registry is back.
+//! Tests that an application keeps running during a registry outage and registers when it ends.
 
 use rustix::process::Signal;
 use trimtab_proto::v1::InstanceStatus;
@@ -6,7 +6,7 @@ use trimtab_proto::v1::InstanceStatus;
 use crate::fixture::Fixture;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_program_starts_without_a_registry_and_is_registered_when_it_comes() {
+async fn application_starts_during_outage_and_registers_afterward() {
     let mut fixture = Fixture::new().await;
     fixture.cluster.stop(1).await;
     let (mut supervisor, mut program) = fixture.start(&[]).await;
@@ -16,13 +16,13 @@ async fn a_program_starts_without_a_registry_and_is_registered_when_it_comes() {
     assert!(message.contains("unavailable"), "{message}");
     fixture.cluster.restart(1).await;
     supervisor.event("registered").await;
-    // Once for each status.
+    // The failure is reported at most once per instance status.
     assert!(supervisor.count("registration_failed") <= 2);
     fixture.wait_for_status(InstanceStatus::Ready).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_program_outlives_the_registry_and_ends_without_it() {
+async fn application_keeps_running_and_can_shut_down_during_outage() {
     let mut fixture = Fixture::new().await;
     let (mut supervisor, mut program) = fixture.start_registered(&[]).await;
     fixture.cluster.stop(1).await;
@@ -31,7 +31,7 @@ async fn a_program_outlives_the_registry_and_ends_without_it() {
     program.until("signal TERM").await;
     program.send("exit 0").await;
     assert_eq!(supervisor.wait_for_exit().await, 0);
-    // The event `registry_unavailable` can come at any time, so the order is compared without it.
+    // `registry_unavailable` can occur at any point, so exclude it from the order check.
     supervisor
         .events
         .retain(|event| event != "registry_unavailable");
@@ -45,11 +45,11 @@ async fn status_change_during_an_outage_is_reported_after_it() {
     let flags = ["--check", "/health", "--failure-threshold", "1"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
     fixture.cluster.stop(1).await;
-    program.send("ill").await;
+    program.send("unhealthy").await;
     supervisor.event("unready").await;
     supervisor.event("status_update_failed").await;
     fixture.cluster.restart(1).await;
     fixture.wait_for_status(InstanceStatus::Starting).await;
-    program.send("well").await;
+    program.send("healthy").await;
     fixture.wait_for_status(InstanceStatus::Ready).await;
 }

@@ -1,4 +1,4 @@
-//! The stop signal comes when the calls of the instance have ended, or at the drain timeout.
+//! Tests that the stop signal waits for in-flight requests, up to the drain timeout.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use trimtab_client::Client;
 use crate::fixture::{Fixture, SERVICE};
 use crate::test_program::STREAM;
 
-/// Begins a request. The registry does not know this caller.
+/// Sends a partial request from a client that the registry doesn't know about.
 async fn start_request(fixture: &Fixture) -> TcpStream {
     let mut stream = TcpStream::connect(&fixture.address).await.unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
@@ -21,7 +21,7 @@ async fn start_request(fixture: &Fixture) -> TcpStream {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stop_signal_waits_for_a_request_of_any_caller() {
+async fn stop_signal_waits_for_request_from_unknown_client() {
     let fixture = Fixture::new().await;
     let flags = ["--drain-timeout", "10m"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
@@ -54,7 +54,7 @@ async fn stop_signal_waits_for_a_stream_and_not_for_an_idle_client() {
 
     supervisor.signal(Signal::TERM);
     supervisor.event("requests_in_flight").await;
-    program.send("ill").await;
+    program.send("unhealthy").await;
     let message = stream.message().await.unwrap().unwrap();
     assert_eq!(message.status(), ServingStatus::NotServing);
     assert_eq!(program.messages().await, [""; 0]);
@@ -63,7 +63,7 @@ async fn stop_signal_waits_for_a_stream_and_not_for_an_idle_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn request_that_does_not_end_is_reported_at_the_drain_timeout() {
+async fn hung_request_is_reported_at_drain_timeout() {
     let fixture = Fixture::new().await;
     let flags = ["--drain-timeout", "3s"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;

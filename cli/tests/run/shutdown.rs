@@ -1,4 +1,4 @@
-//! How programs end: the drain before the stop signal, the exit code, and the deregistration.
+//! Tests the shutdown sequence: drain, stop signal, exit code and deregistration.
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use rustix_libc_wrappers::process::SignalExt;
@@ -13,7 +13,7 @@ use crate::fixture::{Fixture, SERVICE};
 use crate::supervisor::Supervisor;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn program_is_stopped_after_all_callers_acknowledged() {
+async fn stop_signal_waits_for_all_callers_to_ack() {
     let fixture = Fixture::new().await;
     let flags = ["--drain-timeout", "10m"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
@@ -27,8 +27,8 @@ async fn program_is_stopped_after_all_callers_acknowledged() {
     assert!(!output.contains(&"signal TERM".to_owned()), "{output:?}");
     caller.confirm(draining.revision).await;
     program.until("signal TERM").await;
-    // The program may still answer calls. So the instance stays in the registry until the program
-    // has ended.
+    // The instance stays registered until the process exits, since it may still be serving
+    // requests.
     fixture.wait_for_status(InstanceStatus::Draining).await;
     program.send("exit 7").await;
     caller.until(None).await;
@@ -38,7 +38,7 @@ async fn program_is_stopped_after_all_callers_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn caller_without_ack_is_named_and_not_waited_for_after_the_drain_timeout() {
+async fn drain_times_out_and_identifies_lagging_caller() {
     let fixture = Fixture::new().await;
     let flags = ["--drain-timeout", "300ms"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
@@ -58,7 +58,7 @@ async fn program_that_ignores_the_stop_signal_is_killed_with_its_children() {
     let fixture = Fixture::new().await;
     let flags = ["--stop-timeout", "200ms", "--stop-signal", "quit"];
     let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
-    let child: i32 = program.request("beget").await.parse().unwrap();
+    let child: i32 = program.request("spawn-child").await.parse().unwrap();
     supervisor.signal(Signal::TERM);
     program.until("signal QUIT").await;
     program.wait_for_death().await;
@@ -68,7 +68,7 @@ async fn program_that_ignores_the_stop_signal_is_killed_with_its_children() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn server_below_a_shell_gets_the_stop_signal_and_time_to_end() {
+async fn server_under_shell_gets_stop_signal_and_grace_period() {
     let mut fixture = Fixture::new().await;
     fixture.launcher = &["sh", "-c", "\"$@\"; true", "sh"];
     let flags = ["--stop-timeout", "10m"];
@@ -77,7 +77,7 @@ async fn server_below_a_shell_gets_the_stop_signal_and_time_to_end() {
     supervisor.signal(Signal::TERM);
     program.until("signal TERM").await;
     let is_reaped = async || test_kill_process(Pid::from_raw(shell).unwrap()).is_err();
-    eventually("the end of the shell", is_reaped, |reaped| *reaped).await;
+    eventually("the shell to exit", is_reaped, |reaped| *reaped).await;
     fixture.wait_for_status(InstanceStatus::Draining).await;
     assert_eq!(program.request("ping").await, "pong");
     program.send("exit 0").await;
@@ -86,14 +86,14 @@ async fn server_below_a_shell_gets_the_stop_signal_and_time_to_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn crashed_program_is_deregistered_at_once() {
+async fn crashed_application_is_deregistered_immediately() {
     let fixture = Fixture::new().await;
     let (mut supervisor, mut program) = fixture.start_registered(&[]).await;
-    let child: i32 = program.request("beget").await.parse().unwrap();
+    let child: i32 = program.request("spawn-child").await.parse().unwrap();
     let mut caller = Caller::open(&fixture.cluster).await;
     caller.until(Some(Status::Ready)).await;
     kill_process(Pid::from_raw(program.process).unwrap(), Signal::KILL).unwrap();
-    // The lease would expire only after ten minutes.
+    // The lease lasts ten minutes, so this removal can't be due to expiry.
     caller.until(None).await;
     assert_eq!(supervisor.wait_for_exit().await, 128 + 9);
     assert_eq!(supervisor.events[3..], ["exited", "deregistered"]);
@@ -101,7 +101,7 @@ async fn crashed_program_is_deregistered_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exit_code_of_the_program_is_returned() {
+async fn exit_code_is_passed_through() {
     let fixture = Fixture::new().await;
     for code in [0, 1, 42, 255] {
         let (mut supervisor, mut program) = fixture.start(&[]).await;
@@ -112,7 +112,7 @@ async fn exit_code_of_the_program_is_returned() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_program_that_is_not_ready_yet_is_asked_to_end_at_once() {
+async fn unready_application_is_stopped_without_draining() {
     let fixture = Fixture::new().await;
     let (mut supervisor, mut program) = fixture.start(&[]).await;
     supervisor.signal(Signal::TERM);
@@ -131,7 +131,7 @@ async fn long_drain_delay_raises_the_drain_timeout() {
     let (mut supervisor, _program) = fixture.start_registered(&["--drain-delay", "30s"]).await;
     supervisor.signal(Signal::TERM);
     let message = supervisor.event("draining").await;
-    assert!(message.contains("at most 40.0 s"), "{message}");
+    assert!(message.contains("up to 40.0 s"), "{message}");
 
     let flags = ["--drain-delay", "30s", "--drain-timeout", "10s"];
     let mut rejected = Supervisor::start(fixture.command(&flags));
@@ -161,7 +161,7 @@ async fn other_signals_are_forwarded_to_the_program() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
+async fn teardown_drains_and_stops_application() {
     let fixture = Fixture::new().await;
     fixture.cluster.register(1, SERVICE, "v0", "old").await;
     let flags = ["--group", "v2"];
@@ -183,14 +183,13 @@ async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
     assert_eq!(
         supervisor.wait_for_exit().await,
         0,
-        "no restart after a teardown"
+        "a teardown should not trigger a restart"
     );
     let order = ["draining", "drained", "stopping", "exited", "deregistered"];
     assert_eq!(supervisor.events[3..], order);
-    assert_eq!(fixture.instances().await.len(), 1, "the instance of v0");
+    assert_eq!(fixture.instances().await.len(), 1, "only v0 should remain");
 
-    // The registry refuses a new instance while other instances of its group drain for the
-    // teardown.
+    // The registry rejects new instances while their group is being torn down.
     fixture.cluster.register(1, SERVICE, "v2", "other").await;
     operator.teardown(&teardown, &options).await.unwrap();
     let flags = ["--group", "v2", "--stop-timeout", "100ms"];
@@ -200,7 +199,7 @@ async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_program_does_not_outlive_a_killed_supervisor() {
+async fn program_does_not_outlive_a_killed_supervisor() {
     let fixture = Fixture::new().await;
     let (supervisor, program) = fixture.start_registered(&["--ttl", "3s"]).await;
     supervisor.signal(Signal::KILL);
@@ -209,7 +208,7 @@ async fn the_program_does_not_outlive_a_killed_supervisor() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn program_gets_its_registration_in_its_environment() {
+async fn registration_is_exported_in_environment() {
     let fixture = Fixture::new().await;
     let (_supervisor, mut program) = fixture.start(&["--zone", "eu-1a"]).await;
     for (variable, value) in [
@@ -227,7 +226,7 @@ async fn program_gets_its_registration_in_its_environment() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn address_is_the_id_unless_another_one_is_given() {
+async fn instance_id_defaults_to_address() {
     let fixture = Fixture::new().await;
     let mut command: Command = crate::supervisor::trimtab();
     let (variable, value) = fixture.control.environment();
@@ -254,5 +253,5 @@ async fn wait_until_dead(process: i32) {
         let zombie = stat.is_ok_and(|stat| stat.contains(") Z "));
         zombie || test_kill_process(process).is_err()
     };
-    eventually("the child's end", async || is_dead(), |dead| *dead).await;
+    eventually("the child to exit", async || is_dead(), |dead| *dead).await;
 }

@@ -1,4 +1,4 @@
-//! The teardown of a release to which a caller has an open stream.
+//! Tests tearing down a release that still has an open stream.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::fixture::{Fixture, SERVICE};
 use crate::supervisor::{Supervisor, trimtab};
 use crate::test_program::{STREAM, TestProgram};
 
-/// A release without weight, and an open stream from a caller to it.
+/// A release that has lost its weight but is still serving a stream to a caller.
 struct StreamFixture {
     fixture: Fixture,
     supervisor: Supervisor,
@@ -62,7 +62,7 @@ impl StreamFixture {
         message.expect("a message").status()
     }
 
-    /// Runs `trimtab`. Returns its exit code and its stderr.
+    /// Runs `trimtab` and returns its exit code and stderr.
     async fn command(&self, arguments: &[&str]) -> (Option<i32>, String) {
         let mut command = trimtab();
         command.args(["--endpoints", &self.fixture.cluster.endpoints()]);
@@ -80,7 +80,7 @@ impl StreamFixture {
         status.unwrap().group("v1").unwrap().clone()
     }
 
-    /// Waits until the program gets SIGTERM, and ends it. Then only the instance of v2 remains.
+    /// Waits for SIGTERM, tells the program to exit, and asserts that only the v2 instance remains.
     async fn assert_exits(mut self) {
         self.program.until("signal TERM").await;
         self.program.send("exit 0").await;
@@ -90,27 +90,27 @@ impl StreamFixture {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn teardown_gives_open_stream_time_to_end() {
+async fn teardown_waits_for_open_stream() {
     let mut streams = StreamFixture::new().await;
     let (code, reported) = streams.tear_down(&["--idle-for", "0s"]).await;
     assert_eq!(code, Some(3), "{reported}");
-    let reason = "1 call in flight from 1 caller: \"chat\" (1)";
+    let reason = "1 request in flight from 1 caller: \"chat\" (1)";
     assert!(reported.contains(reason), "{reported}");
     assert!(reported.contains("--end-streams-after"), "{reported}");
 
     let (code, reported) = streams.tear_down(&["--end-streams-after", "10m"]).await;
     assert_eq!(code, Some(0), "{reported}");
     assert!(reported.contains(reason), "{reported}");
-    // After these seconds, the registry has counted the calls in flight again.
+    // Wait three seconds for the registry to recount the in-flight requests.
     let limit = Duration::from_secs(597);
     let group = eventually(
-        "a time limit below 597 s",
+        "less than 597 s remaining",
         async || streams.group().await,
         |group| group.streams_end_within().is_some_and(|left| left < limit),
     )
     .await;
     assert_eq!((group.state(), group.in_flight), (GroupState::Retiring, 1));
-    streams.program.send("ill").await;
+    streams.program.send("unhealthy").await;
     assert_eq!(streams.next_message().await, ServingStatus::NotServing);
     assert_eq!(streams.program.messages().await, Vec::<String>::new());
 
@@ -119,13 +119,13 @@ async fn teardown_gives_open_stream_time_to_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn program_is_asked_to_end_when_time_of_open_stream_is_over() {
+async fn application_is_stopped_when_stream_deadline_expires() {
     let mut streams = StreamFixture::new().await;
     let (code, reported) = streams.tear_down(&["--end-streams-after", "10m"]).await;
     assert_eq!(code, Some(0), "{reported}");
     let (code, reported) = streams.tear_down(&["--end-streams-after", "100ms"]).await;
     assert_eq!(code, Some(0), "{reported}");
-    streams.program.send("ill").await;
+    streams.program.send("unhealthy").await;
     assert_eq!(streams.next_message().await, ServingStatus::NotServing);
     streams.assert_exits().await;
 }

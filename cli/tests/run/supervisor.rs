@@ -1,4 +1,4 @@
-//! A running `trimtab run`, and its events.
+//! Starts `trimtab run` and reads its event stream.
 
 use std::process::Stdio;
 
@@ -10,17 +10,17 @@ use tokio::time::timeout;
 use trimtab_tests::eventually::WAIT_TIMEOUT;
 use trimtab_tests::process::command;
 
-/// A process of `trimtab run`. It is killed when this is dropped.
+/// A `trimtab run` process that is killed on drop.
 pub(crate) struct Supervisor {
     child: Child,
     lines: Lines<BufReader<ChildStderr>>,
-    /// The names of the events that were read until now.
+    /// Names of the events read so far.
     pub(crate) events: Vec<String>,
-    /// The reason of the final error, once it has been read.
+    /// The final error's reason, once it has been read.
     pub(crate) error_reason: Option<String>,
 }
 
-/// The binary under test, without arguments.
+/// Builds a `trimtab` command with no arguments.
 pub(crate) fn trimtab() -> Command {
     let mut command = Command::from(command(env!("CARGO_BIN_EXE_trimtab")));
     command.stdin(Stdio::null()).kill_on_drop(true);
@@ -50,7 +50,7 @@ impl Supervisor {
             let line = timeout(WAIT_TIMEOUT, self.lines.next_line()).await;
             let line = line.unwrap_or_else(|_| panic!("no event {name} after {:?}", self.events));
             let line = line.unwrap();
-            let line = line.unwrap_or_else(|| panic!("ended without {name}: {:?}", self.events));
+            let line = line.unwrap_or_else(|| panic!("exited without {name}: {:?}", self.events));
             if let Some((event, message)) = self.take(&line)
                 && event == name
             {
@@ -65,7 +65,7 @@ impl Supervisor {
             self.error_reason = Some(reason.to_owned());
         }
         let event = reported["event"].as_str()?.to_owned();
-        // Whether and when these events come depends on the timing of the checks.
+        // These events are timing-dependent, so leave them out of the recorded sequence.
         if !["announced", "requests_in_flight"].contains(&event.as_str()) {
             self.events.push(event.clone());
         }
@@ -77,8 +77,7 @@ impl Supervisor {
         kill_process(Pid::from_raw(id).unwrap(), signal).unwrap();
     }
 
-    /// Sends a signal to the child processes of the command. If the command is `unshare`, its child
-    /// is the supervisor.
+    /// Signals the command's children, to reach a supervisor that runs under `unshare`.
     pub(crate) fn signal_child(&self, signal: Signal) {
         let id = self.child.id().expect("a running process");
         let children = format!("/proc/{id}/task/{id}/children");
@@ -88,7 +87,7 @@ impl Supervisor {
         }
     }
 
-    /// Waits until the process ends, and returns its exit code.
+    /// Waits for the process to exit and returns its exit code.
     pub(crate) async fn wait_for_exit(&mut self) -> i32 {
         let wait = timeout(WAIT_TIMEOUT, async {
             while let Ok(Some(line)) = self.lines.next_line().await {
@@ -96,11 +95,11 @@ impl Supervisor {
             }
             self.child.wait().await
         });
-        let status = wait.await.expect("the process ends").unwrap();
+        let status = wait.await.expect("process should exit").unwrap();
         status.code().expect("an exit code, not a signal")
     }
 
-    /// The number of events `name` that were read until now.
+    /// Returns how many `name` events have been read so far.
     pub(crate) fn count(&self, name: &str) -> usize {
         self.events.iter().filter(|event| *event == name).count()
     }

@@ -1,7 +1,7 @@
-//! The program that `trimtab run` supervises in these tests. It receives orders from a test over a
-//! connection. Over the same connection, it reports events such as signals.
+//! The application that `trimtab run` supervises in these tests.
 //!
-//! The program is this test binary, so that no other binary must be built.
+//! It takes instructions from the test over a control connection and reports events, such as
+//! signals, back to it. To avoid building a second binary, the test binary re-executes itself.
 
 use std::env;
 use std::path::Path;
@@ -25,28 +25,32 @@ use trimtab_tls::Credentials;
 use trimtab_tls::accept::{AcceptOptions, accept};
 use trimtab_tls::credentials::GRACE_MAX;
 
-/// The environment variable with the address to which a test program connects.
+/// Environment variable that holds the control connection's address.
 const CONTROL: &str = "TEST_PROGRAM_CONTROL";
 
-/// The name of a service in the gRPC health checks of a test program. Tests watch it to have an
-/// open stream.
+/// A gRPC health service name that tests watch in order to hold a stream open.
 pub(crate) const STREAM: &str = "stream";
 
-/// The command line of a test program.
+/// Returns the command line that starts the test program.
 pub(crate) fn command() -> Vec<String> {
     let current_exe = env::current_exe().unwrap();
     let mut command = vec![current_exe.to_str().unwrap().to_owned()];
-    let arguments = ["--exact", "test_program::play", "--ignored", "--nocapture"];
+    let arguments = [
+        "--exact",
+        "test_program::entry_point",
+        "--ignored",
+        "--nocapture",
+    ];
     command.extend(arguments.map(str::to_owned));
     command
 }
 
-/// The listener for the connections of test programs.
+/// Accepts control connections from test programs.
 pub(crate) struct Control {
     listener: TcpListener,
 }
 
-/// The connection of a test to one test program.
+/// The test's end of a control connection.
 pub(crate) struct TestProgram {
     pub(crate) process: i32,
     lines: Lines<BufReader<OwnedReadHalf>>,
@@ -59,7 +63,7 @@ impl Control {
         Self { listener }
     }
 
-    /// The variable that the supervisor needs in its environment.
+    /// Returns the environment variable to pass to the test program through its supervisor.
     pub(crate) fn environment(&self) -> (&'static str, String) {
         (CONTROL, self.listener.local_addr().unwrap().to_string())
     }
@@ -67,7 +71,7 @@ impl Control {
     /// Waits until the next test program connects.
     pub(crate) async fn program(&self) -> TestProgram {
         let accepted = timeout(WAIT_TIMEOUT, self.listener.accept()).await;
-        let (stream, _) = accepted.expect("the test program connects").unwrap();
+        let (stream, _) = accepted.expect("test program should connect").unwrap();
         let (reader, writer) = stream.into_split();
         let mut program = TestProgram {
             process: 0,
@@ -87,7 +91,7 @@ impl TestProgram {
         line.expect("a line").unwrap().expect("a connection")
     }
 
-    /// Waits until the program sends the line `expected`. Skips other lines.
+    /// Reads lines until the program sends `expected`.
     pub(crate) async fn until(&mut self, expected: &str) {
         let output = async { while self.line().await != expected {} };
         let output = timeout(WAIT_TIMEOUT, output).await;
@@ -99,14 +103,13 @@ impl TestProgram {
         self.writer.write_all(line.as_bytes()).await.unwrap();
     }
 
-    /// Sends an order, and returns the next line from the program.
+    /// Sends an instruction and returns the next line from the program.
     pub(crate) async fn request(&mut self, instruction: &str) -> String {
         self.send(instruction).await;
         self.line().await
     }
 
-    /// Returns the lines that the program has sent until now. Waits for the answer to a ping, so no
-    /// line is missing.
+    /// Returns all unread lines, using a ping to flush any that are still in transit.
     pub(crate) async fn messages(&mut self) -> Vec<String> {
         self.send("ping").await;
         let mut output = Vec::new();
@@ -118,20 +121,19 @@ impl TestProgram {
         }
     }
 
-    /// Waits until the program has ended.
+    /// Waits for the program to exit.
     pub(crate) async fn wait_for_death(mut self) {
         let end = async { while let Ok(Some(_)) = self.lines.next_line().await {} };
         timeout(WAIT_TIMEOUT, end)
             .await
-            .expect("the test program ends");
+            .expect("test program should exit");
     }
 }
 
-/// Not a test, but the main function of the test program. Without the variable [`CONTROL`], it does
-/// nothing.
+/// The test program's `main`. Does nothing unless [`CONTROL`] is set.
 #[test]
-#[ignore = "plays the supervised program"]
-fn play() {
+#[ignore = "entry point for the supervised process"]
+fn entry_point() {
     let Ok(control) = env::var(CONTROL) else {
         return;
     };
@@ -143,7 +145,7 @@ fn play() {
 }
 
 async fn run_child(control: &str) {
-    let (output, mut to_say) = mpsc::unbounded_channel::<String>();
+    let (output, mut outbox) = mpsc::unbounded_channel::<String>();
     let signals = [
         ("TERM", SignalKind::terminate()),
         ("INT", SignalKind::interrupt()),
@@ -174,7 +176,7 @@ async fn run_child(control: &str) {
     loop {
         tokio::select! {
             biased;
-            Some(line) = to_say.recv() => {
+            Some(line) = outbox.recv() => {
                 writer.write_all(format!("{line}\n").as_bytes()).await.unwrap();
             }
             instruction = instructions.next_line() => match instruction {
@@ -195,7 +197,7 @@ async fn handle_command(
     match verb {
         "ping" => output.send("pong".into()).unwrap(),
         "serve" => serve(None, Arc::clone(is_healthy), output.clone()).await,
-        // The program uses the certificate files of this directory.
+        // The argument is a certificate directory.
         "serve-tls" => {
             let credentials = Credentials::load(Path::new(rest), GRACE_MAX).unwrap();
             serve(Some(credentials), Arc::clone(is_healthy), output.clone()).await;
@@ -204,15 +206,15 @@ async fn handle_command(
             .send(std::os::unix::process::parent_id().to_string())
             .unwrap(),
         "serve-grpc" => serve_grpc(Arc::clone(is_healthy)).await,
-        "well" => is_healthy.store(true, Ordering::SeqCst),
-        "ill" => is_healthy.store(false, Ordering::SeqCst),
+        "healthy" => is_healthy.store(true, Ordering::SeqCst),
+        "unhealthy" => is_healthy.store(false, Ordering::SeqCst),
         "exit" => std::process::exit(rest.parse().unwrap()),
         "env" => {
             let value = env::var(rest).unwrap_or_else(|_| "(unset)".into());
             output.send(value).unwrap();
         }
-        // The child is in the same process group. It does not end with this program.
-        "beget" => {
+        // The child shares this process group, but keeps running if this process exits.
+        "spawn-child" => {
             let mut child = Command::new("sleep").arg("600").spawn().unwrap();
             output.send(child.id().to_string()).unwrap();
             std::thread::spawn(move || child.wait());
@@ -228,7 +230,7 @@ async fn handle_command(
             }
             output.send("none".into()).unwrap();
         }
-        other => panic!("unknown order {other:?}"),
+        other => panic!("unknown instruction {other:?}"),
     }
 }
 
@@ -260,8 +262,7 @@ async fn serve(
     });
 }
 
-/// Answers one request, and reports it as `requested`. The status is 503 between the orders `ill` and
-/// `well`, otherwise 200.
+/// Serves one request with 200 if healthy or 503 if not, and reports `requested` to the test.
 async fn respond(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     is_healthy: &AtomicBool,
@@ -271,7 +272,7 @@ async fn respond(
     while !seen.ends_with(b"\r\n\r\n") {
         match stream.read_u8().await {
             Ok(byte) => seen.push(byte),
-            // A probe that only checked whether the port is open.
+            // TCP health checks disconnect without sending a request.
             Err(_) => return,
         }
     }
@@ -282,10 +283,10 @@ async fn respond(
     };
     let _ = stream.write_all(response.as_bytes()).await;
     let _ = stream.shutdown().await;
-    let _ = output.send("asked".into());
+    let _ = output.send("requested".into());
 }
 
-/// Serves gRPC health checks. [`STREAM`] is SERVING until the first order `ill`.
+/// Serves gRPC health checks. [`STREAM`] is `SERVING` until the first `unhealthy` instruction.
 async fn serve_grpc(is_healthy: Arc<AtomicBool>) {
     let (reporter, service) = tonic_health::server::health_reporter();
     let serving = tonic_health::ServingStatus::Serving;
@@ -315,7 +316,7 @@ fn count_init_zombies() -> usize {
     });
     stats
         .filter(|stat| {
-            // The name is in parentheses. The state and the id of the parent follow it.
+            // The state and parent PID follow the parenthesized command name.
             let (_, rest) = stat.rsplit_once(") ").unwrap_or_default();
             rest.starts_with("Z 1 ")
         })

@@ -1,4 +1,4 @@
-//! Programs that serve TLS: HTTPS checks, and the certificate that the program serves.
+//! Tests HTTPS health checks and certificate monitoring for applications that serve TLS.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,7 +15,7 @@ use crate::test_program::TestProgram;
 const ROLE: &str = "service/catalog";
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Starts `trimtab run --serves-tls` with a valid certificate of the service.
+/// Starts `trimtab run --serves-tls` with a valid service certificate.
 async fn start(flags: &[&str]) -> (Fixture, Supervisor, TestProgram) {
     let fixture = Fixture::with_cluster(Cluster::start_secure(1).await).await;
     let directory = fixture.cluster.certificates().dir_for(ROLE);
@@ -24,7 +24,7 @@ async fn start(flags: &[&str]) -> (Fixture, Supervisor, TestProgram) {
     (fixture, supervisor, program)
 }
 
-/// Returns all output of `trimtab cluster status`.
+/// Returns the combined stdout and stderr of `trimtab cluster status`.
 async fn cluster_status(cluster: &Cluster) -> String {
     let mut command = trimtab();
     command.args(["cluster", "status", "--endpoints", &cluster.endpoints()]);
@@ -39,7 +39,7 @@ async fn cluster_status(cluster: &Cluster) -> String {
 async fn alarm_lasts_until_the_program_serves_the_new_certificate() {
     let (fixture, mut supervisor, mut program) = start(&[]).await;
     let certificates = fixture.cluster.certificates();
-    // The program has other files than `trimtab run`, as if it had read them before a renewal.
+    // Give the application an older certificate, as if it hadn't reloaded after a renewal.
     let loaded = tempfile::tempdir().unwrap();
     let loaded = loaded.path();
     certificates.issue(ROLE, SystemTime::now() - 9 * HOUR, 10 * HOUR, loaded);
@@ -48,7 +48,7 @@ async fn alarm_lasts_until_the_program_serves_the_new_certificate() {
         .await;
     fixture.wait_for_status(InstanceStatus::Ready).await;
     let status = async || cluster_status(&fixture.cluster).await;
-    let alarm = "instance catalog/a serves a certificate that ends";
+    let alarm = "instance catalog/a serves a certificate that expires";
     eventually("the alarm", &status, |text| text.contains(alarm)).await;
     supervisor.event("certificate_expiring").await;
 
@@ -58,7 +58,7 @@ async fn alarm_lasts_until_the_program_serves_the_new_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn program_with_a_certificate_that_callers_refuse_gets_no_calls() {
+async fn instance_serving_wrong_certificate_becomes_unready() {
     let (fixture, mut supervisor, mut program) = start(&[]).await;
     let certificates = fixture.cluster.certificates();
     let loaded = tempfile::tempdir().unwrap();
@@ -75,13 +75,13 @@ async fn program_with_a_certificate_that_callers_refuse_gets_no_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frozen_https_server_gets_no_calls() {
+async fn frozen_https_server_becomes_unready() {
     let (fixture, mut supervisor, mut program) = start(&["--check", "/health"]).await;
     let directory = fixture.cluster.certificates().dir_for(ROLE);
     program
         .send(&format!("serve-tls {}", directory.display()))
         .await;
-    program.until("asked").await;
+    program.until("requested").await;
     supervisor.event("registered").await;
     let process = Pid::from_raw(program.process).unwrap();
     kill_process(process, Signal::STOP).unwrap();
@@ -101,7 +101,7 @@ async fn https_check_without_serves_tls_accepts_any_certificate() {
         .send(&format!("serve-tls {}", directory.display()))
         .await;
     supervisor.event("registered").await;
-    program.send("ill").await;
+    program.send("unhealthy").await;
     let message = supervisor.event("unready").await;
-    assert!(message.contains("answered 503"), "{message}");
+    assert!(message.contains("returned 503"), "{message}");
 }

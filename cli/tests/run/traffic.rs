@@ -1,4 +1,4 @@
-//! Rolling updates of supervised programs under load. No call may fail.
+//! Tests that rolling updates under load don't fail any requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,11 +18,12 @@ use crate::test_program::TestProgram;
 
 const CALLERS: usize = 4;
 
-/// The number of programs that are replaced, one after another.
+/// Number of consecutive replacements in each test.
 const RELEASES: usize = 4;
 
-/// Callers that each make one call after another. The client must not retry a call that an instance
-/// has received.
+/// Callers that each send requests in a loop.
+///
+/// Requests that reach an instance must not be retried, since that would hide failures.
 struct Traffic {
     completed: Vec<Arc<AtomicU64>>,
     is_done: Arc<AtomicBool>,
@@ -46,7 +47,7 @@ impl Traffic {
         }
     }
 
-    /// Waits until the calls that are in flight now have ended.
+    /// Waits for the requests currently in flight to complete.
     async fn await_requests_in_flight(&self) {
         let counts = || {
             self.completed
@@ -55,10 +56,10 @@ impl Traffic {
         };
         let before: Vec<u64> = counts().collect();
         let are_complete = || counts().zip(&before).all(|(now, before)| now > before + 1);
-        eventually("more calls", async || are_complete(), |over| *over).await;
+        eventually("more requests", async || are_complete(), |over| *over).await;
     }
 
-    /// Stops the callers, and returns the errors of the failed calls.
+    /// Stops the callers and returns their errors.
     async fn end(self) -> Vec<String> {
         self.is_done.store(true, Ordering::SeqCst);
         let mut failures = Vec::new();
@@ -107,8 +108,9 @@ async fn start(fixture: &Fixture, id: usize, group: &str) -> (Supervisor, TestPr
     (supervisor, program)
 }
 
-/// Makes a rolling update under load, and checks that no call fails. `group_of` returns the group
-/// of each program.
+/// Performs a rolling update under load and asserts that no requests fail.
+///
+/// `group_of` maps each instance's index to its group.
 async fn rolling_replace(group_of: impl Fn(usize) -> String) -> Fixture {
     let fixture = Fixture::new().await;
     let (mut old, mut old_program) = start(&fixture, 0, &group_of(0)).await;
@@ -118,7 +120,7 @@ async fn rolling_replace(group_of: impl Fn(usize) -> String) -> Fixture {
         let (new, new_program) = start(&fixture, id, &group_of(id)).await;
         old.signal(Signal::TERM);
         old_program.until("signal TERM").await;
-        // Like a real server, the program answers its open calls before it ends.
+        // Finish in-flight requests before exiting, as a real server would.
         traffic.await_requests_in_flight().await;
         old_program.send("exit 0").await;
         assert_eq!(old.wait_for_exit().await, 0);
@@ -133,12 +135,12 @@ async fn rolling_replace(group_of: impl Fn(usize) -> String) -> Fixture {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_call_fails_while_programs_are_replaced_one_by_one() {
+async fn rolling_update_within_one_group_drops_no_requests() {
     rolling_replace(|_| "v1".to_owned()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_call_fails_when_each_replacement_is_a_group_of_its_own() {
+async fn rolling_update_across_groups_drops_no_requests() {
     let fixture = rolling_replace(|id| format!("v{id}")).await;
     let route = fixture.cluster.operator().route(SERVICE).await.unwrap();
     assert_eq!(

@@ -63,7 +63,10 @@ async fn wait_for_ejection(catalog: &Catalog, instance: &Instance) -> u64 {
             return failed;
         }
         let patient = started.elapsed() < WAIT_TIMEOUT;
-        assert!(patient, "not ejected after {after} requests, {failed} failures");
+        assert!(
+            patient,
+            "not ejected after {after} requests, {failed} failures"
+        );
     }
 }
 

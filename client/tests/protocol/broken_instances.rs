@@ -345,7 +345,10 @@ async fn request_times_out_waiting_for_a_free_stream() {
     assert_eq!(status.code(), Code::DeadlineExceeded);
     assert!(status.message().contains("free stream"), "{status}");
     let explained = balancer.explain().to_string();
-    assert!(explained.contains("concurrent request limit reached"), "{explained}");
+    assert!(
+        explained.contains("concurrent request limit reached"),
+        "{explained}"
+    );
     streams.pop();
     post(&balancer, "/", Body::empty()).await.unwrap();
 }
@@ -358,12 +361,7 @@ async fn idle_request_sends_no_pings() {
     let balancer = client.service("catalog").connect().await.unwrap();
     let call = tokio::spawn(async move { post(&balancer, "/", Body::empty()).await });
     let connections = async || quiet.counts.connections.load(Ordering::SeqCst);
-    eventually(
-        "a probe connection",
-        connections,
-        |count| *count > 1,
-    )
-    .await;
+    eventually("a probe connection", connections, |count| *count > 1).await;
     assert_eq!(quiet.requests(), 1);
     assert_eq!(quiet.counts.pings.load(Ordering::SeqCst), 0);
     assert!(!call.is_finished());

@@ -65,7 +65,9 @@ async fn dropped_client_leaks_no_tasks_or_streams() {
         drop((absent, registration, client, picker, balancer));
         until("all tasks to exit", || tasks() == 0).await;
     }
-    let gone = registry.until("all streams to close", |reported| reported.callers.is_empty());
+    let gone = registry.until("all streams to close", |reported| {
+        reported.callers.is_empty()
+    });
     gone.await.unwrap();
     runtime.shutdown_background();
 }

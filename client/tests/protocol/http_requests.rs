@@ -299,7 +299,10 @@ async fn unsupported_urls_and_settings_are_rejected() {
     let Catalog { client, http, .. } = &Catalog::start(&[("v1", responds_with("ok"))]).await;
     for (request, expected) in [
         (http.get("https://catalog.trimtab/"), "must be http://"),
-        (http.get("http://catalog.trimtab:8080/"), "must not include a port"),
+        (
+            http.get("http://catalog.trimtab:8080/"),
+            "must not include a port",
+        ),
         (
             http.get("http://nothing.trimtab/"),
             "the service is not registered",

@@ -36,7 +36,10 @@ fn counted<const N: usize>(counts: [(&str, u64); N]) -> BTreeMap<String, u64> {
 }
 
 async fn wait_for_revision(balancer: &Balancer, revision: u64) {
-    until("the view to take effect", || balancer.revision() >= revision).await;
+    until("the view to take effect", || {
+        balancer.revision() >= revision
+    })
+    .await;
 }
 
 #[tokio::test]

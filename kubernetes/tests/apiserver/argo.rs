@@ -1,4 +1,5 @@
-//! The sync follows a Rollout. The scenario writes its status, as the controller of Argo does.
+//! Tests Argo Rollouts support. The test stands in for Argo's controller by writing the Rollout's
+//! status.
 
 use serde_json::{Value, json};
 use trimtab_admin::change::ChangeOptions;
@@ -12,7 +13,7 @@ use crate::pods::Pods;
 
 const PLAN: &str = "--steps 50% --step-time 1s --bake 1s --if-no-data continue --teardown-after 1s";
 
-pub(crate) async fn rollout_is_judged_once_for_each_pause(plane: &ControlPlane) {
+pub(crate) async fn each_argo_pause_starts_one_rollout(plane: &ControlPlane) {
     let fixture = Fixture::new(plane, "argo", 1).await;
     let mut sync = fixture.start_sync_for_argo("without-crd");
     for name in ["old-1", "old-2", "new-1", "new-2"] {
@@ -20,7 +21,7 @@ pub(crate) async fn rollout_is_judged_once_for_each_pause(plane: &ControlPlane) 
         fixture.pods.wait_for_gate(name).await;
     }
     fixture
-        .wait_for_log("without-crd", "cannot watch the Rollouts")
+        .wait_for_log("without-crd", "failed to watch Argo Rollouts")
         .await;
     install_crd(plane);
     let wait_for_status = async |description: &str, predicate: fn(&Value) -> bool| {
@@ -33,7 +34,7 @@ pub(crate) async fn rollout_is_judged_once_for_each_pause(plane: &ControlPlane) 
         wait_for(description, read, predicate).await;
     };
 
-    // Another namespace has a Rollout with the same service and the same hashes.
+    // A Rollout in another namespace can't control the service, even with matching hashes.
     run(&fixture.other_pods, "new-1").await;
     annotate(plane, "argo-other", PLAN);
     pause(plane, "argo-other", ["new", "new"], 0);
@@ -48,7 +49,7 @@ pub(crate) async fn rollout_is_judged_once_for_each_pause(plane: &ControlPlane) 
     annotate(plane, "argo", "--steps 10%");
     fixture
         .pods
-        .wait_for_event("new gets 10% of the calls")
+        .wait_for_event("new receives 10% of traffic")
         .await;
     sync.kill();
     let (operator, options) = (fixture.registry.operator(), ChangeOptions::default());
@@ -62,10 +63,10 @@ pub(crate) async fn rollout_is_judged_once_for_each_pause(plane: &ControlPlane) 
     wait_for_status("the abort", |status| status["abort"] == true).await;
     fixture
         .pods
-        .wait_for_event("Warning RolledBack: new gets no calls")
+        .wait_for_event("Warning RolledBack: new no longer receives traffic")
         .await;
 
-    // A retry, during which both releases are scaled down.
+    // Retry the release, and scale both groups down partway through.
     annotate(plane, "argo", &format!("{PLAN} --pause-at 50%"));
     pause(plane, "argo", ["old", "new"], 2);
     fixture
@@ -84,7 +85,7 @@ pub(crate) async fn rollout_is_judged_once_for_each_pause(plane: &ControlPlane) 
         .wait_for_instances("catalog", &["new-1 Ready", "old-1 Draining"])
         .await;
 
-    // A revert, while the torn-down Pods still run.
+    // Revert while the torn-down group's Pods are still running.
     pause(plane, "argo", ["new", "old"], 3);
     fixture.pods.wait_for_event("old is paused at 50%").await;
     assert_eq!(
@@ -98,7 +99,7 @@ pub(crate) async fn rollout_is_judged_once_for_each_pause(plane: &ControlPlane) 
     );
 }
 
-/// `name` is `HASH-NUMBER`.
+/// Creates a ready Pod owned by the Rollout. `name` has the form `HASH-NUMBER`.
 async fn run(pods: &Pods, name: &str) {
     let (hash, _) = name.split_once('-').expect("a hash");
     let mut pod = pods.manifest(name, "catalog", hash);
@@ -108,7 +109,7 @@ async fn run(pods: &Pods, name: &str) {
     pods.create(pod, true).await;
 }
 
-/// It has no schema. The acceptance suite uses the CRD of Argo.
+/// Installs a schemaless Rollout CRD. The acceptance suite covers Argo's real one.
 fn install_crd(plane: &ControlPlane) {
     let schema = json!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true });
     let crd = json!({

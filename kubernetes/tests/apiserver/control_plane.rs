@@ -1,4 +1,4 @@
-//! An etcd and a kube-apiserver for all scenarios.
+//! The etcd and kube-apiserver processes shared by all scenarios.
 
 use std::fs;
 use std::io::Write;
@@ -17,12 +17,12 @@ use trimtab_tests::process::{Process, command};
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const ADMIN_TOKEN: &str = "admin-token";
 
-/// Stands for the namespace of a scenario in the output of Helm.
+/// Placeholder for a scenario's namespace in the rendered chart.
 const NAMESPACE: &str = "namespace-of-the-scenario";
 
 pub(crate) struct ControlPlane {
     pub(crate) address: SocketAddr,
-    /// For logs and kubeconfig files.
+    /// Directory for logs and kubeconfig files.
     pub(crate) directory: PathBuf,
     /// The chart's RBAC objects.
     rbac: String,
@@ -32,12 +32,12 @@ pub(crate) struct ControlPlane {
 
 fn binary_path(name: &str) -> PathBuf {
     let path = Path::new(ROOT).join("target/kubernetes/bin").join(name);
-    assert!(path.exists(), "there is no {path:?}. Run .ci/install");
+    assert!(path.exists(), "{path:?} not found; run .ci/install");
     path
 }
 
 impl ControlPlane {
-    /// Replaces `directory`, and waits until the apiserver is ready.
+    /// Starts the control plane and waits until it's ready, wiping `directory` first.
     pub(crate) fn start(directory: &Path) -> Self {
         let _absent = fs::remove_dir_all(directory);
         fs::create_dir_all(directory).expect("a directory");
@@ -66,10 +66,10 @@ impl ControlPlane {
             "--service-cluster-ip-range=10.96.0.0/24".to_owned(),
             "--token-auth-file=tokens".to_owned(),
             "--authorization-mode=RBAC".to_owned(),
-            // Otherwise it looks for a network interface with a default route.
+            // Without this flag, the API server needs an interface with a default route.
             "--advertise-address=127.0.0.1".to_owned(),
             "--endpoint-reconciler-type=none".to_owned(),
-            // No controller creates the default service accounts.
+            // There's no controller manager to create default service accounts.
             "--disable-admission-plugins=ServiceAccount".to_owned(),
         ];
         let start = |name: &str, arguments: &[String]| {
@@ -88,14 +88,14 @@ impl ControlPlane {
         plane.rbac = plane.render_rbac();
         let is_ready = || {
             let ended = plane.processes.iter_mut().find_map(Process::status);
-            assert_eq!(ended, None, "a program has ended; logs: {directory:?}");
-            // Each start of kubectl takes processor time from the apiserver.
+            assert_eq!(ended, None, "control plane exited; logs: {directory:?}");
+            // Poll slowly, because kubectl competes with the API server for CPU.
             std::thread::sleep(Duration::from_millis(500));
             let output = plane.tool("kubectl", "get --raw /readyz").output();
             output.expect("kubectl runs").status.success().then_some(())
         };
         let ready = wait_at_most(WAIT_TIMEOUT * 2, is_ready);
-        assert!(ready.is_some(), "no apiserver; logs: {directory:?}");
+        assert!(ready.is_some(), "API server not ready; logs: {directory:?}");
         plane
     }
 
@@ -110,8 +110,8 @@ impl ControlPlane {
         run(helm, "")
     }
 
-    /// Writes `NAME.kubeconfig`, and returns its path. With a namespace, the client has only the
-    /// rights of the sync's service account there.
+    /// Writes `NAME.kubeconfig` and returns its path. If `namespace` is set, the client
+    /// impersonates the sync controller's service account in that namespace.
     pub(crate) fn write_kubeconfig(
         &self,
         name: &str,
@@ -134,7 +134,7 @@ impl ControlPlane {
         path
     }
 
-    /// A client with all rights.
+    /// Returns a client with cluster admin permissions.
     pub(crate) async fn client(&self) -> kube::Client {
         let file = Kubeconfig::read_from(self.directory.join("admin.kubeconfig"));
         let options = KubeConfigOptions::default();
@@ -142,7 +142,7 @@ impl ControlPlane {
         config.expect("valid").try_into().expect("a client")
     }
 
-    /// Gives the sync the chart's rights in `NAMESPACE` and `NAMESPACE-other`.
+    /// Applies the chart's RBAC objects for `NAMESPACE` and `NAMESPACE-other`.
     pub(crate) fn grant_permissions(&self, namespace: &str) {
         self.apply(&self.rbac.replace(NAMESPACE, namespace));
     }
@@ -154,7 +154,7 @@ impl ControlPlane {
         );
     }
 
-    /// Runs kubectl with all rights. Spaces separate the arguments.
+    /// Runs kubectl as a cluster admin, splitting `arguments` on spaces.
     pub(crate) fn kubectl(&self, arguments: &str) -> String {
         run(self.tool("kubectl", arguments), "")
     }
@@ -163,7 +163,7 @@ impl ControlPlane {
         let mut command = command(binary_path(name));
         command.args(arguments.split(' '));
         command.env("KUBECONFIG", self.directory.join("admin.kubeconfig"));
-        // For the caches.
+        // Keep the tools' caches out of the real home directory.
         command.env("HOME", &self.directory);
         command
     }

@@ -1,4 +1,4 @@
-//! Scenarios in which the sync, the apiserver or the registry fails.
+//! Tests sync controller, API server and registry failures.
 
 use trimtab_proto::v1::{DescribeResponse, GroupState, SourceStatus};
 use trimtab_tests::process::Signal;
@@ -8,7 +8,7 @@ use crate::fixture::Fixture;
 use crate::link::State;
 use crate::registration::create_node;
 
-/// Runs the Pod `a` of `catalog`. Returns the revision of the service, once the gate is open.
+/// Creates Pod `a` for `catalog`, waits for its readiness gate and returns the service's revision.
 async fn register_catalog(fixture: &Fixture<'_>) -> u64 {
     fixture.pods.run("a", "catalog", "v1").await;
     fixture.pods.wait_for_gate("a").await;
@@ -20,9 +20,7 @@ async fn catalog_revision(fixture: &Fixture<'_>) -> u64 {
     catalog.revision
 }
 
-pub(crate) async fn restart_makes_no_revision_and_removes_pods_deleted_meanwhile(
-    plane: &ControlPlane,
-) {
+pub(crate) async fn restart_applies_only_missed_changes(plane: &ControlPlane) {
     let fixture = Fixture::new(plane, "restart", 1).await;
     create_node(plane, "restart").await;
     let mut sync = fixture.start_sync("killed");
@@ -37,7 +35,8 @@ pub(crate) async fn restart_makes_no_revision_and_removes_pods_deleted_meanwhile
     fixture.pods.delete("db-0", 0).await;
     fixture.pods.run("db-0", "db", "v1").await;
     let sync = fixture.start_sync("terminated");
-    // The list of services removes it, and follows all sets.
+    // The controller sends its service list last, and that's what removes `cart`. Once `cart` is
+    // empty, the initial sync is complete.
     fixture.wait_for_instances("cart", &[]).await;
     let new = fixture.wait_for_instances("db", &["db-0 Ready"]).await;
     let id = |db: DescribeResponse| db.instances[0].instance.clone().map(|one| one.id);
@@ -49,7 +48,7 @@ pub(crate) async fn restart_makes_no_revision_and_removes_pods_deleted_meanwhile
     assert_eq!(catalog_revision(&fixture).await, revision);
 }
 
-pub(crate) async fn standby_replaces_a_killed_and_a_frozen_sync(plane: &ControlPlane) {
+pub(crate) async fn standby_replaces_killed_or_frozen_controller(plane: &ControlPlane) {
     let fixture = Fixture::new(plane, "standby", 1).await;
     let mut first = fixture.start_sync("first");
     let revision = register_catalog(&fixture).await;
@@ -69,7 +68,7 @@ pub(crate) async fn standby_replaces_a_killed_and_a_frozen_sync(plane: &ControlP
 
     second.signal(Signal::CONT);
     fixture
-        .wait_for_log("second", "the stream to the registry ended")
+        .wait_for_log("second", "disconnected from the registry")
         .await;
     third.kill();
     fixture.pods.run("d", "search", "v1").await;
@@ -79,7 +78,7 @@ pub(crate) async fn standby_replaces_a_killed_and_a_frozen_sync(plane: &ControlP
     assert_eq!(catalog_revision(&fixture).await, revision);
 }
 
-pub(crate) async fn gate_waits_for_a_quorum_of_the_registry(plane: &ControlPlane) {
+pub(crate) async fn readiness_gate_waits_for_quorum(plane: &ControlPlane) {
     let mut fixture = Fixture::new(plane, "quorum", 3).await;
     let _sync = fixture.start_sync("sync");
     register_catalog(&fixture).await;
@@ -91,7 +90,7 @@ pub(crate) async fn gate_waits_for_a_quorum_of_the_registry(plane: &ControlPlane
     let second = fixture.registry.running()[0];
     fixture.registry.stop(second).await;
     fixture.pods.run("c", "catalog", "v1").await;
-    // Its Event shows that the sync has seen `c`.
+    // Pods are processed in order, so a warning about this one proves the controller has seen `c`.
     fixture.pods.run("later", "Invalid", "v1").await;
     fixture.wait_for_log("sync", "pod=quorum/later").await;
     assert!(!fixture.pods.is_gate_open("c").await);
@@ -102,9 +101,9 @@ pub(crate) async fn gate_waits_for_a_quorum_of_the_registry(plane: &ControlPlane
     fixture.wait_for_instances("catalog", &all).await;
 }
 
-pub(crate) async fn apiserver_that_is_away_or_hangs_removes_nothing(plane: &ControlPlane) {
+pub(crate) async fn instances_survive_apiserver_outage(plane: &ControlPlane) {
     let fixture = Fixture::new(plane, "away", 1).await;
-    let has_problem = |source: &SourceStatus| source.problem.contains("cannot watch the Pods");
+    let has_problem = |source: &SourceStatus| source.problem.contains("failed to watch Pods");
     let mut sync = fixture.start_sync("first");
     let revision = register_catalog(&fixture).await;
 
@@ -113,9 +112,7 @@ pub(crate) async fn apiserver_that_is_away_or_hangs_removes_nothing(plane: &Cont
     sync.kill();
     let _sync = fixture.start_sync("second");
     fixture.wait_for_stream("second").await;
-    fixture
-        .wait_for_log("second", "cannot watch the Pods")
-        .await;
+    fixture.wait_for_log("second", "failed to watch Pods").await;
     fixture.link.set(State::Open);
     fixture.pods.run("b", "cart", "v1").await;
     fixture.wait_for_instances("cart", &["b Ready"]).await;
@@ -128,7 +125,7 @@ pub(crate) async fn apiserver_that_is_away_or_hangs_removes_nothing(plane: &Cont
     assert_eq!(catalog_revision(&fixture).await, revision);
 }
 
-pub(crate) async fn revoked_rights_stop_only_their_namespace(plane: &ControlPlane) {
+pub(crate) async fn revoked_permissions_affect_only_their_namespace(plane: &ControlPlane) {
     let fixture = Fixture::new(plane, "revoked", 1).await;
     let _sync = fixture.start_sync("sync");
     let revision = register_catalog(&fixture).await;
@@ -167,13 +164,13 @@ pub(crate) async fn dark_group_stays_dark_in_an_empty_registry(plane: &ControlPl
     let mut fixture = Fixture::new(plane, "empty", 1).await;
     let mut first = fixture.start_sync("first");
     register_catalog(&fixture).await;
-    // The dark group gets the oldest Pod, so a guess would be wrong.
+    // Give the dark group the oldest Pod, so that guessing the route would pick the wrong group.
     fixture.pods.run("dark", "catalog", "v2").await;
     fixture.pods.run("live", "catalog", "v1").await;
     fixture.pods.delete("a", 0).await;
     let both = ["dark Ready", "live Ready"];
     fixture.wait_for_instances("catalog", &both).await;
-    // This process learns the route as a standby.
+    // The second controller learns the route while on standby.
     let _second = fixture.start_sync("second");
     fixture.wait_for_stream("second").await;
 

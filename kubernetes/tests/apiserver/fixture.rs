@@ -1,4 +1,4 @@
-//! What one scenario has for itself: namespaces, a registry with TLS, and syncs.
+//! Per-scenario resources: two namespaces, a TLS-enabled registry and sync controllers.
 
 use std::fmt::Debug;
 use std::fs;
@@ -20,16 +20,16 @@ pub(crate) const SOURCE: &str = "east";
 pub(crate) struct Fixture<'a> {
     pub(crate) registry: Cluster,
     pub(crate) link: Link,
-    /// The namespace with the name of the stage.
+    /// Pods in the namespace named after the fixture.
     pub(crate) pods: Pods,
-    /// A second watched namespace, `NAME-other`.
+    /// Pods in a second watched namespace, `NAME-other`.
     pub(crate) other_pods: Pods,
     plane: &'a ControlPlane,
     name: &'static str,
     kubeconfig: PathBuf,
 }
 
-/// As [`eventually`], with fewer requests, because all scenarios run at once.
+/// Like [`eventually`], but polls less often because all scenarios run concurrently.
 pub(crate) async fn wait_for<T: Debug>(
     description: &str,
     mut poll: impl AsyncFnMut() -> T,
@@ -69,7 +69,7 @@ impl<'a> Fixture<'a> {
         }
     }
 
-    /// Starts a sync with this host name.
+    /// Starts a sync controller with the given hostname.
     pub(crate) fn start_sync(&self, host: &str) -> Process {
         self.start_sync_for_namespaces(host, &format!("{0},{0}-other", self.name))
     }
@@ -78,7 +78,7 @@ impl<'a> Fixture<'a> {
         self.start(host, SOURCE, &["--namespaces", namespaces])
     }
 
-    /// Starts a sync that follows Rollouts, as the source that may do that.
+    /// Starts a sync controller with `--argo-rollouts`, as a source with deployer permissions.
     pub(crate) fn start_sync_for_argo(&self, host: &str) -> Process {
         let namespaces = format!("--namespaces={0},{0}-other", self.name);
         self.start(host, "deploying", &[&namespaces, "--argo-rollouts"])
@@ -111,13 +111,14 @@ impl<'a> Fixture<'a> {
         wait_for(text, async || self.log(host), |log| log.contains(text)).await;
     }
 
-    /// Waits until a sync has a stream, and knows the route of a service.
+    /// Waits until a sync controller has connected to the registry and cached a route.
     pub(crate) async fn wait_for_stream(&self, host: &str) {
         self.wait_for_log(host, "stored the route").await;
     }
 
-    /// Waits until the service has exactly these instances, each as `POD STATUS`. Returns its
-    /// description, which is empty if the service does not exist.
+    /// Waits until the service has exactly the expected instances, each written as `POD STATUS`.
+    ///
+    /// Returns the service's description, which is empty if the service doesn't exist.
     pub(crate) async fn wait_for_instances(
         &self,
         service: &str,
@@ -163,7 +164,7 @@ impl<'a> Fixture<'a> {
         .expect("checked");
     }
 
-    /// A client of an operator.
+    /// Returns a `Sources` client authenticated as an operator.
     pub(crate) async fn sources(&self) -> SourcesClient<tonic::transport::Channel> {
         let leader = self.registry.leader().await;
         SourcesClient::new(self.registry.channel_as(leader, "operator/ann"))

@@ -1,4 +1,4 @@
-//! The network between one scenario's syncs and the shared apiserver.
+//! A TCP proxy that injects faults between one scenario's sync controllers and the API server.
 
 use std::net::SocketAddr;
 
@@ -12,7 +12,7 @@ pub(crate) enum State {
     Open,
     /// Closes all connections.
     Partitioned,
-    /// Keeps connections, and passes no byte.
+    /// Keeps connections open but forwards nothing.
     Hanging,
 }
 

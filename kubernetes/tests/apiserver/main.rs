@@ -1,7 +1,7 @@
-//! Tests of `trimtab-kubernetes` against a real kube-apiserver and a real registry.
+//! Tests `trimtab-kubernetes` against a real kube-apiserver and registry.
 //!
-//! There is no kubelet: the scenarios write the status of each Pod. The sync has the rights that
-//! the chart gives it. `deploy/kubernetes/tests/install` installs the programs.
+//! There's no kubelet, so scenarios write Pod statuses themselves. The sync controller runs with
+//! the chart's RBAC permissions. `deploy/kubernetes/tests/install` installs the required binaries.
 //!
 //! `cargo full --test apiserver [NAME]` runs the scenarios whose names contain NAME.
 
@@ -9,7 +9,7 @@
     clippy::expect_used,
     clippy::panic,
     clippy::print_stdout,
-    reason = "a test fails by panicking, and tells how it went"
+    reason = "tests fail by panicking and print their progress"
 )]
 
 mod argo;
@@ -40,20 +40,20 @@ macro_rules! scenarios {
 }
 
 const SCENARIOS: &[(&str, Scenario)] = scenarios![
-    argo::rollout_is_judged_once_for_each_pause,
-    registration::instance_follows_the_life_of_its_pod,
-    registration::invalid_and_refused_pods_get_one_event_and_others_sync,
-    registration::pod_with_extreme_fields_stops_nothing,
-    registration::rights_to_watch_are_enough_to_register,
-    failures::restart_makes_no_revision_and_removes_pods_deleted_meanwhile,
-    failures::standby_replaces_a_killed_and_a_frozen_sync,
-    failures::gate_waits_for_a_quorum_of_the_registry,
-    failures::apiserver_that_is_away_or_hangs_removes_nothing,
-    failures::revoked_rights_stop_only_their_namespace,
-    misconfiguration::shorter_list_of_namespaces_removes_nothing,
-    misconfiguration::wrong_annotation_keeps_the_last_settings,
-    misconfiguration::service_of_two_groups_and_rolling_update_are_named,
-    misconfiguration::torn_down_group_returns_and_crash_loop_is_named,
+    argo::each_argo_pause_starts_one_rollout,
+    registration::instance_tracks_pod_lifecycle,
+    registration::rejected_pods_get_one_event_and_do_not_block_others,
+    registration::extreme_pod_fields_do_not_break_sync,
+    registration::watch_permission_is_enough_to_register,
+    failures::restart_applies_only_missed_changes,
+    failures::standby_replaces_killed_or_frozen_controller,
+    failures::readiness_gate_waits_for_quorum,
+    failures::instances_survive_apiserver_outage,
+    failures::revoked_permissions_affect_only_their_namespace,
+    misconfiguration::unwatched_namespace_keeps_its_instances,
+    misconfiguration::invalid_annotation_keeps_previous_settings,
+    misconfiguration::weight_bypass_and_rolling_update_are_reported,
+    misconfiguration::teardown_can_be_undone_and_crash_loop_is_reported,
     failures::dark_group_stays_dark_in_an_empty_registry,
 ];
 
@@ -62,8 +62,8 @@ fn main() -> ExitCode {
     if std::env::var_os("NEXTEST").is_none() {
         return run(arguments).exit_code();
     }
-    // nextest starts a process for each test. The scenarios share one apiserver, because its start
-    // takes longer than most of them. So for nextest they are one test.
+    // The API server takes longer to start than most scenarios take to run, so they share one.
+    // nextest uses a process per test, which means presenting them to it as a single test.
     let all = Trial::test("all_scenarios", || {
         match run(Arguments::default()).num_failed {
             0 => Ok(()),
@@ -75,7 +75,7 @@ fn main() -> ExitCode {
 
 fn run(mut arguments: Arguments) -> Conclusion {
     arguments.test_threads.get_or_insert(SCENARIOS.len());
-    // The first scenario starts it, so `--list` needs no programs.
+    // Start lazily so that `--list` works without the Kubernetes binaries.
     let plane = Arc::new(LazyLock::new(|| {
         let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("apiserver");
         println!("logs are in {}", directory.display());

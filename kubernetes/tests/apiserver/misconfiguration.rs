@@ -1,4 +1,4 @@
-//! Scenarios in which a team makes a mistake. It loses no call, or is named.
+//! Tests that common configuration mistakes are either harmless to traffic or reported.
 
 use serde_json::json;
 use trimtab_admin::change::ChangeOptions;
@@ -12,7 +12,7 @@ use trimtab_proto::v1::{
 use crate::control_plane::ControlPlane;
 use crate::fixture::{Fixture, SOURCE, wait_for};
 
-pub(crate) async fn shorter_list_of_namespaces_removes_nothing(plane: &ControlPlane) {
+pub(crate) async fn unwatched_namespace_keeps_its_instances(plane: &ControlPlane) {
     let fixture = Fixture::new(plane, "shorter", 1).await;
     let mut sync = fixture.start_sync("both");
     fixture.other_pods.run("a", "cart", "v1").await;
@@ -24,7 +24,7 @@ pub(crate) async fn shorter_list_of_namespaces_removes_nothing(plane: &ControlPl
     fixture.pods.delete("c", 0).await;
 
     let _sync = fixture.start_sync_for_namespaces("one", "shorter");
-    // The list of services has then been applied.
+    // Once `search` is empty, the new controller's service list has been applied.
     fixture.wait_for_instances("search", &[]).await;
     fixture
         .wait_for_alarm("cart", "trimtab source remove east/shorter-other")
@@ -42,7 +42,7 @@ pub(crate) async fn shorter_list_of_namespaces_removes_nothing(plane: &ControlPl
     fixture.wait_for_instances("cart", &[]).await;
 }
 
-pub(crate) async fn wrong_annotation_keeps_the_last_settings(plane: &ControlPlane) {
+pub(crate) async fn invalid_annotation_keeps_previous_settings(plane: &ControlPlane) {
     let fixture = Fixture::new(plane, "wrong", 1).await;
     let mut sync = fixture.start_sync("first");
     fixture.pods.run("a", "catalog", "v1").await;
@@ -67,7 +67,7 @@ pub(crate) async fn wrong_annotation_keeps_the_last_settings(plane: &ControlPlan
     assert!(!fixture.pods.is_gate_open("b").await);
 }
 
-pub(crate) async fn service_of_two_groups_and_rolling_update_are_named(plane: &ControlPlane) {
+pub(crate) async fn weight_bypass_and_rolling_update_are_reported(plane: &ControlPlane) {
     let fixture = Fixture::new(plane, "named", 1).await;
     let pods = &fixture.pods;
     pods.run("a", "catalog", "v1").await;
@@ -86,9 +86,9 @@ pub(crate) async fn service_of_two_groups_and_rolling_update_are_named(plane: &C
     );
     pods.run("dark", "catalog", "v2").await;
     fixture
-        .wait_for_alarm("catalog", "the Service \"catalog\" in east/named")
+        .wait_for_alarm("catalog", "Service \"catalog\" in east/named")
         .await;
-    pods.wait_for_event("dark Warning WeightsBypassed: The Service catalog")
+    pods.wait_for_event("dark Warning WeightsBypassed: Service catalog")
         .await;
 
     let updated = pods
@@ -97,7 +97,7 @@ pub(crate) async fn service_of_two_groups_and_rolling_update_are_named(plane: &C
         .replace("7d9f", "8e0a");
     pods.create(updated.parse().expect("JSON"), true).await;
     fixture
-        .wait_for_alarm("catalog", "not judged: Kubernetes replaces")
+        .wait_for_alarm("catalog", "Kubernetes is replacing the Pods in group v1")
         .await;
     pods.wait_for_event("b Warning NotAnalyzed").await;
     let request = HistoryRequest {
@@ -110,11 +110,11 @@ pub(crate) async fn service_of_two_groups_and_rolling_update_are_named(plane: &C
     assert!(
         history.expect("a history").get_ref().changes[0]
             .reason
-            .starts_with("not judged")
+            .starts_with("Kubernetes is replacing this group's Pods")
     );
 }
 
-pub(crate) async fn torn_down_group_returns_and_crash_loop_is_named(plane: &ControlPlane) {
+pub(crate) async fn teardown_can_be_undone_and_crash_loop_is_reported(plane: &ControlPlane) {
     let fixture = Fixture::new(plane, "returns", 1).await;
     let (pods, _sync) = (&fixture.pods, fixture.start_sync("sync"));
     pods.run("a", "catalog", "v1").await;

@@ -1,4 +1,4 @@
-//! Creates Pods, and writes their status as a kubelet does.
+//! Creates Pods and updates their status in place of a kubelet.
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -12,7 +12,7 @@ use crate::fixture::wait_for;
 
 const READINESS_GATE: &str = "trimtab/registered";
 
-/// The Pods of one namespace. They run on the Node with the name of the namespace.
+/// The Pods in one namespace, all scheduled on a Node with the same name as the namespace.
 pub(crate) struct Pods {
     namespace: String,
     api: Api<Pod>,
@@ -32,7 +32,7 @@ impl Pods {
         }
     }
 
-    /// A Pod of the Deployment `SERVICE-GROUP`, as docs/start/kubernetes.md recommends it.
+    /// Returns a Pod manifest for Deployment `SERVICE-GROUP`, following docs/start/kubernetes.md.
     pub(crate) fn manifest(&self, name: &str, service: &str, group: &str) -> Value {
         json!({
             "metadata": {
@@ -56,7 +56,7 @@ impl Pods {
         })
     }
 
-    /// Creates a Pod, and gives it an address.
+    /// Creates a Pod and assigns it an IP address.
     pub(crate) async fn create(&self, manifest: Value, are_containers_ready: bool) {
         static NEXT_HOST: AtomicU8 = AtomicU8::new(1);
         let pod: Pod = from_value(manifest).expect("a Pod");
@@ -78,7 +78,7 @@ impl Pods {
         self.set_status(name, status).await;
     }
 
-    /// `false` is what the control plane writes for the Pods of a lost node.
+    /// Sets the `Ready` condition. The control plane sets it to false when a node is unreachable.
     pub(crate) async fn set_ready(&self, name: &str, is_ready: bool) {
         let status = json!({ "conditions": [condition("Ready", is_ready, None)] });
         self.set_status(name, status).await;
@@ -91,7 +91,7 @@ impl Pods {
         patched.expect("patched");
     }
 
-    /// With a grace period, the Pod stays and gets a `deletionTimestamp`.
+    /// Deletes a Pod. With a nonzero grace period, this only sets its `deletionTimestamp`.
     pub(crate) async fn delete(&self, name: &str, grace_seconds: u32) {
         let params = DeleteParams::default().grace_period(grace_seconds);
         self.api.delete(name, &params).await.expect("deleted");
@@ -118,7 +118,7 @@ impl Pods {
         .await;
     }
 
-    /// Each Event as `POD TYPE REASON: MESSAGE`, sorted.
+    /// Returns the namespace's Events as sorted `POD TYPE REASON: MESSAGE` lines.
     pub(crate) async fn events(&self) -> Vec<String> {
         let line = |event: Event| {
             let pod = event.involved_object.name;
@@ -133,7 +133,7 @@ impl Pods {
     }
 }
 
-/// The conditions of a Pod whose gate the kubelet has not seen open.
+/// Returns a Pod's conditions before the kubelet has seen its readiness gate open.
 fn before_ready(are_containers_ready: bool) -> [Value; 2] {
     let waits_for_containers = (!are_containers_ready).then_some("ContainersNotReady");
     let reason = waits_for_containers.or(Some("ReadinessGatesNotReady"));

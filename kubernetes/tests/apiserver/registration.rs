@@ -1,4 +1,4 @@
-//! Scenarios in which Pods become instances, or get Events.
+//! Tests Pod registration and the Events emitted when it fails.
 
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
@@ -19,7 +19,7 @@ pub(crate) async fn create_node(plane: &ControlPlane, name: &str) {
     created.expect("created");
 }
 
-pub(crate) async fn instance_follows_the_life_of_its_pod(plane: &ControlPlane) {
+pub(crate) async fn instance_tracks_pod_lifecycle(plane: &ControlPlane) {
     let fixture = Fixture::new(plane, "life", 1).await;
     let pods = &fixture.pods;
     create_node(plane, "life").await;
@@ -43,7 +43,8 @@ pub(crate) async fn instance_follows_the_life_of_its_pod(plane: &ControlPlane) {
 
     pods.set_containers_ready("a").await;
     pods.wait_for_gate("a").await;
-    // The sync sees the changes in order. So it has seen the open gate of `a`, without `Ready`.
+    // Changes are processed in order. Once `b` is gone, the controller has also seen `a` with an
+    // open gate but `Ready` still false, which must not make it suspect.
     pods.delete("b", 0).await;
     expect(&["a Ready"]).await;
 
@@ -60,7 +61,7 @@ pub(crate) async fn instance_follows_the_life_of_its_pod(plane: &ControlPlane) {
     assert_eq!(sync.terminate(), Some(0));
 }
 
-pub(crate) async fn invalid_and_refused_pods_get_one_event_and_others_sync(plane: &ControlPlane) {
+pub(crate) async fn rejected_pods_get_one_event_and_do_not_block_others(plane: &ControlPlane) {
     let fixture = Fixture::new(plane, "events", 1).await;
     let (pods, others) = (&fixture.pods, &fixture.other_pods);
     let _syncs = ["first", "second"].map(|host| fixture.start_sync(host));
@@ -114,7 +115,7 @@ pub(crate) async fn invalid_and_refused_pods_get_one_event_and_others_sync(plane
     assert!(!pods.is_gate_open("invalid").await);
 }
 
-pub(crate) async fn pod_with_extreme_fields_stops_nothing(plane: &ControlPlane) {
+pub(crate) async fn extreme_pod_fields_do_not_break_sync(plane: &ControlPlane) {
     let fixture = Fixture::new(plane, "extreme", 1).await;
     let pods = &fixture.pods;
     let mut sync = fixture.start_sync("watches");
@@ -144,7 +145,7 @@ pub(crate) async fn pod_with_extreme_fields_stops_nothing(plane: &ControlPlane) 
     fixture.wait_for_instances("catalog", &["odd Ready"]).await;
 }
 
-pub(crate) async fn rights_to_watch_are_enough_to_register(plane: &ControlPlane) {
+pub(crate) async fn watch_permission_is_enough_to_register(plane: &ControlPlane) {
     let fixture = Fixture::without_permissions(plane, "few", 1).await;
     let pods = &fixture.pods;
     create_node(plane, "few").await;
@@ -161,13 +162,9 @@ pub(crate) async fn rights_to_watch_are_enough_to_register(plane: &ControlPlane)
     let _sync = fixture.start_sync("sync");
     pods.run("invalid", "Catalog", "v1").await;
     pods.run("a", "catalog", "v1").await;
-    for failure in [
-        "read the zones",
-        "open the readiness gate",
-        "create the Event",
-    ] {
+    for failure in ["look up Node zones", "open readiness gate", "create Event"] {
         fixture
-            .wait_for_log("sync", &format!("cannot {failure}"))
+            .wait_for_log("sync", &format!("failed to {failure}"))
             .await;
     }
     pods.run("b", "catalog", "v1").await;

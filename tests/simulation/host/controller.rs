@@ -140,7 +140,9 @@ impl Host {
                     seen: polling.registry.clone(),
                     command,
                 }),
-                Decision::TearDown { .. } => panic!("no simulated plan requests a teardown: {decision:?}"),
+                Decision::TearDown { .. } => {
+                    panic!("no simulated plan requests a teardown: {decision:?}")
+                }
             }
         }
     }

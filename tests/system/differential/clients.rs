@@ -18,7 +18,8 @@ pub enum Kind {
     Trimtab,
 }
 
-/// Runs a scenario with both clients. It returns one message per failed request.
+/// Runs `scenario` with both clients and asserts that no Trimtab request failed. The scenario
+/// returns one message per failed request.
 pub async fn assert_no_failures(scenario: impl AsyncFn(Kind) -> Vec<String>) {
     let (plain, trimtab) = tokio::join!(scenario(Kind::Plain), scenario(Kind::Trimtab));
 
@@ -46,7 +47,7 @@ where
     requests.join_all().await.into_iter().flatten().collect()
 }
 
-/// Starts a registry in which the service `app` has these instances, in the group `v1`.
+/// Starts a fake registry with an `app` v1 instance at each address.
 pub async fn registry_with(addresses: &[&str]) -> FakeRegistry {
     let mut service = FakeService::new("app").weight("v1", 10_000);
     for address in addresses {
@@ -66,7 +67,7 @@ pub struct Http {
 }
 
 impl Http {
-    /// The plain client can't balance, so it only uses the first address.
+    /// Creates a client. The plain client can't load balance, so it only uses the first address.
     pub async fn new(kind: Kind, addresses: &[&str]) -> Self {
         match kind {
             Kind::Plain => Self {

@@ -33,7 +33,7 @@ async fn poisonous_post_crashes_one_instance() {
     }
 }
 
-/// The one retry is an intentional difference. The next test shows what it's for.
+/// Unlike reqwest, the crate deliberately retries a GET once. The next test shows the benefit.
 #[tokio::test]
 async fn poisonous_get_crashes_one_more_instance_than_with_reqwest() {
     for (kind, expected) in [(Kind::Plain, 1), (Kind::Trimtab, 2)] {
@@ -46,7 +46,7 @@ async fn poisonous_get_crashes_one_more_instance_than_with_reqwest() {
 }
 
 #[tokio::test]
-async fn killing_one_of_three_instances_under_load_loses_no_get() {
+async fn get_requests_survive_an_instance_crash_under_load() {
     assert_no_failures(async |kind| {
         let (mut servers, http) = three_instances(kind).await;
         let victim = &mut servers[0];

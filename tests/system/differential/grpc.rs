@@ -13,7 +13,7 @@ use trimtab_tests::traffic::get;
 use crate::clients::{Kind, assert_no_failures, load, registry_with};
 use crate::servers::Server;
 
-/// Starts nginx in front of a gRPC server. It sends GOAWAY every 10 requests.
+/// Starts a gRPC server behind nginx, which sends GOAWAY every 10 requests.
 async fn nginx() -> (Server, Instance) {
     let backend = Instance::start("v1", "a");
     let directives = format!(
@@ -52,7 +52,7 @@ async fn send_rpcs(kind: Kind, address: &str, count: u32) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn frequent_goaways_fail_no_rpc() {
+async fn rpcs_survive_frequent_goaways() {
     let (nginx, _backend) = nginx().await;
     assert_no_failures(async |kind| send_rpcs(kind, &nginx.address, 100).await).await;
 }

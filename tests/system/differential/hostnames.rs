@@ -25,7 +25,7 @@ async fn serve_dns(socket: Arc<UdpSocket>, addresses: &[Ipv4Addr], delay: Durati
 
     let mut buffer = [0; 512];
     while let Ok((length, peer)) = socket.recv_from(&mut buffer).await {
-        // The response is the query, with other flags and the answers appended (RFC 1035, 4.1).
+        // Build the response by setting the query's flags and appending answers (RFC 1035, 4.1).
         let mut response = buffer[..length].to_vec();
         response[2..4].copy_from_slice(&[0x81, 0x80]);
         if response.ends_with(&TYPE_A_CLASS_IN) {

@@ -54,7 +54,7 @@ fn requests_beyond_the_connection_limit_wait_their_turn() {
     sandbox::run("ulimit -n 128", async {
         let server = Server::node().await;
 
-        // They share the limit, so they run one after the other.
+        // Run the clients sequentially, since they share the file descriptor limit.
         for kind in [Kind::Plain, Kind::Trimtab] {
             let http = Http::new(kind, &[&server.address]).await;
             let failures = load(100, Duration::ZERO, || http.post("/slow", "")).await;
@@ -63,7 +63,7 @@ fn requests_beyond_the_connection_limit_wait_their_turn() {
     });
 }
 
-/// Here the crate is the server too. The plain client is rustls, which doesn't pace its connects.
+/// Uses the crate as the server too. The baseline is plain rustls, which doesn't pace connections.
 #[test]
 fn burst_of_tls_handshakes_succeeds_with_1024_file_descriptors() {
     sandbox::run("ulimit -n 1024", async {
@@ -85,7 +85,7 @@ fn burst_of_tls_handshakes_succeeds_with_1024_file_descriptors() {
             let config = credentials.current().client_config(Expected::HostName);
             async move {
                 let socket = TcpStream::connect(address).await?;
-                // Network latency, so that the handshakes overlap.
+                // Simulate network latency so that the handshakes overlap.
                 sleep(Duration::from_millis(100)).await;
                 handshake(socket, "localhost", config.unwrap()).await
             }

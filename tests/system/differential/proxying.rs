@@ -1,6 +1,7 @@
-//! Misbehaving end users of a proxy that's built on the crate.
+//! Tests a proxy built on the crate against misbehaving end users.
 //!
-//! Plain clients keep no record of an instance's health, so the baseline is that nobody is blamed.
+//! Plain clients don't track instance health, so matching them means never counting an end user's
+//! mistake against the instance.
 
 use std::io;
 use std::time::Duration;
@@ -51,7 +52,7 @@ impl Proxy {
         assert!(!self.forward(request).await);
     }
 
-    /// The number of errors reported to the registry, once everything so far has been reported.
+    /// Waits for pending load reports, then returns the number of errors reported.
     async fn errors(&self) -> u64 {
         assert!(self.forward(post("/missing", Body::empty())).await);
         let reported = self.registry.until("the last request", |clients| {
@@ -66,7 +67,7 @@ fn post(path: &str, body: Body) -> Request<Body> {
     Request::post(uri).body(body).unwrap()
 }
 
-/// A body that sends one chunk, pauses, and then ends with `last`.
+/// Returns a body that sends one chunk, pauses and then yields `last`.
 fn upload(pause: Duration, last: io::Result<&'static str>) -> Body {
     let rest = stream::once(async move {
         sleep(pause).await;

@@ -5,8 +5,8 @@ use std::process::Command;
 
 const MARKER: &str = "DIFFERENTIAL_SANDBOX";
 
-/// Runs `test` in a new process, after the shell commands in `setup`. They can change limits,
-/// firewall rules and mounts, and start in a temporary directory.
+/// Runs `test` in a new process. The shell commands in `setup` run first, in a temporary directory,
+/// and can change resource limits, firewall rules and mounts.
 pub fn run(setup: &str, test: impl Future<Output = ()>) {
     if env::var_os(MARKER).is_some() {
         tokio::runtime::Runtime::new().unwrap().block_on(test);

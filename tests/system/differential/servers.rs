@@ -55,7 +55,7 @@ impl Server {
         .await
     }
 
-    /// Runs nginx with one `server` block, whose `listen` directive gets these parameters.
+    /// Runs nginx with one `server` block, appending `parameters` to its `listen` directive.
     pub async fn nginx(parameters: &str, directives: &str) -> Self {
         Self::start("nginx", |command, address, directory| {
             let config = format!(

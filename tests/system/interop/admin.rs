@@ -1,4 +1,4 @@
-//! The commands of a deploy script. They use the admin client, so no command needs a process.
+//! Operator commands, sent through the admin client to avoid spawning a process for each one.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_until};
 
 use crate::instances::SERVICE;
 
-/// The kind of the laggard that stands for all DNS clients.
+/// The `kind` of the single laggard entry that represents all DNS clients.
 const DNS: &str = "DNS";
 
 /// An admin client with blocking methods.
@@ -39,13 +39,13 @@ impl Admin {
         Admin { runtime, operator }
     }
 
-    /// The status of the service. `None` if the request fails.
+    /// Returns the service's status, or `None` if the request fails.
     pub(crate) fn status(&self) -> Option<DescribeResponse> {
         let description = self.operator.describe(SERVICE);
         self.runtime.block_on(description).ok()
     }
 
-    /// Waits until the cluster has a leader and a quorum. Returns the id of the leader.
+    /// Waits for a quorum and returns the leader's ID.
     pub(crate) fn leader(&self) -> u64 {
         wait_until("a leader", || {
             let status = self.runtime.block_on(self.operator.cluster_status()).ok()?;
@@ -53,7 +53,7 @@ impl Admin {
         })
     }
 
-    /// Sets the weight of each group in percent, and waits for the acks.
+    /// Sets each group's weight, in percent, and waits for acks.
     pub(crate) fn weights(&self, percent: &[(&str, u32)]) {
         let weights = percent
             .iter()
@@ -61,13 +61,12 @@ impl Admin {
         self.shift(ShiftTarget::Weights(weights.collect()));
     }
 
-    /// Gives all calls to one group, and waits for the acks.
+    /// Switches all traffic to `group` and waits for acks.
     pub(crate) fn switch(&self, group: &str) {
         self.shift(ShiftTarget::SwitchTo(group.to_owned()));
     }
 
-    /// Sets the balancing policy of the service to round robin, and waits for the acks. Third-party
-    /// clients ignore this policy.
+    /// Enables round-robin load balancing and waits for acks.
     pub(crate) fn use_round_robin(&self) {
         let policy = Policy {
             balancing: Balancing::RoundRobin,
@@ -79,7 +78,7 @@ impl Admin {
         });
     }
 
-    /// Replaces the rules, and waits for the acks.
+    /// Replaces the rules and waits for acks.
     pub(crate) fn set_rules(&self, rules: Vec<Rule>) {
         self.change(ServiceShift {
             rules: Some(rules),
@@ -93,8 +92,7 @@ impl Admin {
 
     fn change(&self, shift: ServiceShift) {
         let shift = [shift];
-        // Some calls may have failed while replicas or instances were down. Then the registry
-        // refuses a shift without `force`.
+        // Errors from injected outages could trip the error rate guard, so force the change.
         let options = ChangeOptions {
             force: true,
             ..ChangeOptions::default()
@@ -103,7 +101,7 @@ impl Admin {
         self.wait_for_acks(shifted.expect("shifted").revision);
     }
 
-    /// Changes one instance, and waits for the acks.
+    /// Adjusts an instance and waits for acks.
     pub(crate) fn adjust(&self, instance: &str, adjustment: Adjustment) {
         let request = InstanceAdjustment {
             service: SERVICE.to_owned(),
@@ -117,7 +115,7 @@ impl Admin {
         self.wait_for_acks(adjusted.expect("adjusted").revision);
     }
 
-    /// Tears a group down as soon as it has no calls in flight.
+    /// Tears down a group as soon as it has no in-flight requests.
     pub(crate) fn tear_down(&self, group: &str) {
         let teardown = Teardown {
             service: SERVICE.to_owned(),
@@ -129,7 +127,7 @@ impl Admin {
             expected_route_revision: None,
         };
         let options = ChangeOptions::default();
-        wait_until("the end of calls in flight", || {
+        wait_until("in-flight requests to complete", || {
             let torn_down = self.operator.teardown(&teardown, &options);
             match self.runtime.block_on(torn_down) {
                 Err(Error::NotReady(_)) => None,
@@ -138,14 +136,14 @@ impl Admin {
         });
     }
 
-    /// Waits until all callers except DNS clients have acknowledged the revision. `--wait` also
-    /// waits for DNS clients, until the TTL of earlier answers has passed.
+    /// Waits for every caller to ack `revision`. Unlike `--wait`, doesn't wait for cached DNS
+    /// responses to expire.
     fn wait_for_acks(&self, revision: u64) {
         let mut acks = self.operator.acks(&[SERVICE.to_owned()], revision);
         let mut last = None;
         let all = async {
             while let Some(progress) = acks.next().await? {
-                // Without laggards, only `complete` counts: a replica may not have reported its
+                // An empty laggard list proves nothing, because a replica may not have reported its
                 // callers yet.
                 let laggards = &progress.laggards;
                 let is_notified =

@@ -1,12 +1,11 @@
-//! Tests whether an observed share can be chance. Some clients pick a release at random for each
-//! call.
+//! A significance test for traffic splits, needed because some clients pick releases at random.
 
-/// A deviation counts if its probability is below this. A run compares about fifty shares, so a
-/// correct build fails less than once in 100,000 runs.
+/// Significance level. A run checks about 50 splits, so fewer than 1 in 100,000 runs fail
+/// spuriously.
 pub(crate) const ALPHA: f64 = 1e-7;
 
-/// Whether `hits` of `requests` can come from a client that sends each call there with probability
-/// `share`. Uses Chernoff's bound.
+/// Returns whether `hits` out of `requests` is consistent with a hit probability of `share`, using
+/// the Chernoff bound.
 pub(crate) fn is_plausible(hits: u64, requests: u64, share: f64) -> bool {
     let seen = hits as f64 / requests.max(1) as f64;
     let part = |seen: f64, expected: f64| match seen {

@@ -1,5 +1,6 @@
-//! The callers of the service. Each kind is a column of the conformance table. A [`Caller`] calls
-//! at a steady rate, and a [`probe::Probe`] on demand.
+//! The clients under test, one per column of the conformance table.
+//!
+//! A [`Caller`] generates steady traffic, while a [`probe::Probe`] sends requests on demand.
 
 mod dns;
 pub(crate) mod edge;
@@ -20,42 +21,42 @@ use crate::installs::Installs;
 use crate::requests::Requests;
 use crate::table::Column;
 
-/// Calls per second of each kind of caller. All kinds together must leave time on 2 cores.
+/// Requests per second per client, low enough that all clients together don't saturate 2 cores.
 const RATE: u32 = 160;
 
-/// The npm package with the newest xDS client for Node.js.
+/// The npm package for the latest Node.js xDS client.
 pub(crate) const GRPC_JS_XDS: &str = "@grpc/grpc-js-xds";
 
-/// An older version of that package. `callers/package.json` defines this name.
+/// Alias for an older version of the xDS client, defined in `callers/package.json`.
 pub(crate) const GRPC_JS_XDS_1_14_0: &str = "grpc-js-xds-1.14.0";
 
-/// The client that a caller uses.
+/// A client implementation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Kind {
-    /// The client crate of Trimtab.
+    /// The Trimtab client crate.
     Crate,
     /// gRPC for Python, which uses the C core.
     Grpcio,
-    /// The same, and it pings its instances.
+    /// gRPC for Python, with keepalive pings enabled.
     GrpcioWithKeepalive,
     /// gRPC for Node.js, written in JavaScript.
     GrpcJs,
     GrpcGo,
     GrpcJava,
-    /// gRPC and HTTP/1.1 calls through an Envoy.
+    /// gRPC and HTTP/1.1 requests proxied by Envoy.
     Envoy,
-    /// HTTP/1.1 calls to the addresses that `dig` returns.
+    /// HTTP/1.1 requests to addresses resolved with `dig`.
     Dns,
 }
 
-/// Running callers of one kind. They stop when this is dropped.
+/// Generates steady traffic from one kind of client until dropped.
 pub(crate) struct Caller {
     pub(crate) kind: Kind,
     pub(crate) requests: Requests,
     _running: Vec<Box<dyn Send + Sync>>,
 }
 
-/// What each caller needs to start. `directory` gets its configuration and its log.
+/// The environment that callers run in. Configuration files and logs go in `directory`.
 pub(crate) struct TestEnv<'a> {
     pub(crate) installs: &'a Installs,
     pub(crate) registry: &'a Registry,
@@ -63,7 +64,7 @@ pub(crate) struct TestEnv<'a> {
 }
 
 impl Kind {
-    /// The kinds that have a probe.
+    /// The clients that can run as a probe.
     pub(crate) const CLIENTS: [Kind; 6] = [
         Kind::Crate,
         Kind::Grpcio,
@@ -119,7 +120,7 @@ impl Caller {
             }
             Kind::Envoy => {
                 let edge = Edge::start(test_env, "edge");
-                // Each protocol gets half of the calls.
+                // Split the traffic evenly between HTTP/1.1 and gRPC.
                 let http =
                     program::python(test_env, "edge-http", &edge.http(), RATE / 2, &requests);
                 let grpc =

@@ -1,4 +1,4 @@
-//! The setup of the larger scenarios: a registry, the instances of a service, and callers.
+//! Shared scenario setup: a registry, one service's instances and its callers.
 
 use std::path::{Path, PathBuf};
 
@@ -14,11 +14,10 @@ use crate::installs::Installs;
 use crate::instances::Instances;
 use crate::requests::{Call, now};
 
-/// A caller has applied a change when its newest calls are all as expected. This is the number of
-/// these calls.
+/// Number of consecutive matching requests after which a caller is considered to have converged.
 const CONVERGENCE_WINDOW: usize = 50;
 
-/// Replicas that serve xDS, DNS and HTTP, with their logs in the directory of the scenario.
+/// Returns a harness whose replicas serve xDS, DNS and HTTP, and log to `directory`.
 pub(crate) fn harness(replicas: u64, directory: &Path) -> Harness {
     let harness = Harness::replicas(replicas).directory(directory);
     harness.ports(&["xds", "dns", "http"])
@@ -26,7 +25,7 @@ pub(crate) fn harness(replicas: u64, directory: &Path) -> Harness {
 
 /// A running registry, with its instances and callers.
 pub(crate) struct Fixture {
-    // Rust drops the fields in this order. The callers stop first, so no call fails at the end.
+    // Fields drop in order. Callers come first so that shutdown doesn't cause request errors.
     pub(crate) callers: Vec<Caller>,
     pub(crate) instances: Instances,
     pub(crate) registry: Registry,
@@ -35,19 +34,19 @@ pub(crate) struct Fixture {
 }
 
 impl Fixture {
-    /// Starts three replicas behind a load balancer, without instances and callers.
+    /// Starts three replicas behind a load balancer, with no instances or callers.
     pub(crate) fn replicated(directory: &Path) -> Self {
         let mut registry = harness(3, directory).spawn(TRIMTAB);
         registry.balance_xds(Throttle::default());
         Fixture::with(registry, directory)
     }
 
-    /// Starts one replica, without instances and callers.
+    /// Starts one replica, with no instances or callers.
     pub(crate) fn single(directory: &Path) -> Self {
         Fixture::with(harness(1, directory).spawn(TRIMTAB), directory)
     }
 
-    /// Uses a running registry.
+    /// Wraps a running registry.
     pub(crate) fn with(registry: Registry, directory: &Path) -> Self {
         Fixture {
             callers: Vec::new(),
@@ -58,7 +57,7 @@ impl Fixture {
         }
     }
 
-    /// Starts an instance of a release, and waits until it is READY.
+    /// Starts an instance in `group` and waits until it's ready.
     pub(crate) fn add(&mut self, group: &str, id: &str) {
         self.instances.start(&self.admin, group, id, &[]);
     }
@@ -71,15 +70,14 @@ impl Fixture {
         }
     }
 
-    /// Starts a caller of each of these kinds, and waits for its first 50 calls. None of them may
-    /// fail.
+    /// Starts a caller of each kind and asserts that its first 50 requests succeed.
     pub(crate) fn call(&mut self, kinds: &[Kind], installs: &Installs) {
         let test_env = self.test_env(installs);
         let started = kinds.iter().map(|kind| Caller::start(*kind, &test_env));
         let started: Vec<Caller> = started.collect();
         for caller in &started {
             let kind = caller.kind;
-            let what = format!("the first calls of {kind}");
+            let what = format!("the first requests from {kind}");
             let requests = wait_until(&what, || caller.requests.newest(50, 0.0));
             let failure = requests.iter().find_map(|call| call.error.as_ref());
             assert!(failure.is_none(), "{kind}: {failure:?}");
@@ -87,13 +85,13 @@ impl Fixture {
         self.callers.extend(started);
     }
 
-    /// Stops the callers of one kind.
     pub(crate) fn stop_callers(&mut self, kind: Kind) {
         self.callers.retain(|caller| caller.kind != kind);
     }
 
-    /// Waits until the newest calls of a caller are all as expected. Returns the start of the last
-    /// unexpected call, in seconds after `since`.
+    /// Waits until the caller's most recent requests all satisfy `is_wanted`.
+    ///
+    /// Returns when the last nonmatching request started, in seconds after `since`.
     pub(crate) fn wait_for_convergence(
         &self,
         caller: &Caller,
@@ -113,8 +111,8 @@ impl Fixture {
     }
 }
 
-/// The time in 0.3 seconds, in the unit of [`Call::started_at`]. Until then, callers have applied the
-/// changes that they acknowledged: a client may send its ack shortly before it applies a change.
+/// Returns a timestamp 0.3 seconds from now, comparable to [`Call::started_at`]. The delay allows
+/// for clients that ack a change slightly before applying it.
 pub(crate) fn soon() -> f64 {
     now() + 0.3
 }

@@ -1,32 +1,32 @@
-//! Finds the third-party clients. The script `install` in this directory installs most of them.
+//! Locates the third-party clients, most of which come from this directory's `install` script.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::callers::{GRPC_JS_XDS, GRPC_JS_XDS_1_14_0};
 
-/// The paths of the third-party clients, and of the programs that run them.
+/// Paths to the third-party clients and their runtimes.
 #[derive(Debug, Clone)]
 pub(crate) struct Installs {
-    /// Python with the packages grpcio and xds-protos.
+    /// A Python interpreter with grpcio and xds-protos installed.
     pub(crate) python: PathBuf,
     pub(crate) node: PathBuf,
-    /// The directory in which `require` finds @grpc/grpc-js.
+    /// The `node_modules` directory containing @grpc/grpc-js.
     pub(crate) node_path: PathBuf,
     pub(crate) envoy: PathBuf,
-    /// The directory with `go.mod` and the probe for Go.
+    /// Directory containing `go.mod` and the Go probe.
     pub(crate) go: PathBuf,
-    /// The same for the last version of grpc-go that needs new clusters announced.
+    /// Like `go`, but for the last grpc-go version that needs new clusters announced in advance.
     pub(crate) go_1_85: PathBuf,
-    /// The directory with the libraries and the probe for Java.
+    /// Directory containing the Java probe and its libraries.
     pub(crate) java: PathBuf,
-    /// The directory with the program of `shop.go`.
+    /// Directory containing the binary built from `shop.go`.
     pub(crate) shop: PathBuf,
     pub(crate) dig: PathBuf,
 }
 
 impl Installs {
-    /// Finds all programs. The error names the first one that is missing or does not run.
+    /// Locates every client, returning an error for the first one that's missing or broken.
     pub(crate) fn find() -> Result<Self, String> {
         let built = Path::new(env!("CARGO_TARGET_TMPDIR")).parent();
         let clients = built.ok_or("no target directory")?.join("clients");
@@ -50,14 +50,14 @@ impl Installs {
             &installs.java,
             &installs.shop,
         ] {
-            // The script writes this file last.
+            // The install script writes `inputs` last, so it marks a complete installation.
             if !client.join("inputs").is_file() {
                 return Err(format!("{} is not installed", client.display()));
             }
         }
         for package in [GRPC_JS_XDS, GRPC_JS_XDS_1_14_0] {
             if !installs.node_path.join(package).is_dir() {
-                return Err(format!("{package} is not there"));
+                return Err(format!("{package} is not installed"));
             }
         }
         works("node", &installs.node, &["--version"])?;

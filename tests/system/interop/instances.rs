@@ -1,5 +1,5 @@
-//! The instances of the service: `trimtab demo server` processes, which serve gRPC and HTTP/1.1.
-//! The headers of each response name the release and the instance.
+//! Runs `trimtab demo server` instances, which serve gRPC and HTTP/1.1 and report their release and
+//! instance ID in response headers.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,11 +14,10 @@ use trimtab_tests::registry::Registry;
 use crate::TRIMTAB;
 use crate::admin::Admin;
 
-/// The name of the service.
 pub(crate) const SERVICE: &str = "catalog";
 
-/// The instances of the service. All use the same port, because A records contain no port. So each
-/// instance has its own loopback address.
+/// The service's running instances. A records don't carry a port, so all instances use the same
+/// port on different loopback addresses.
 #[derive(Debug)]
 pub(crate) struct Instances {
     endpoints: String,
@@ -35,8 +34,7 @@ impl Instances {
         }
     }
 
-    /// Starts an instance, and waits until it is READY. `arguments` are further flags of
-    /// `trimtab demo server`.
+    /// Starts an instance and waits until it's ready. Passes `arguments` to `trimtab demo server`.
     pub(crate) fn start(&mut self, admin: &Admin, group: &str, id: &str, arguments: &[&str]) {
         let listen = unused_address().to_string();
         let mut instance = command(TRIMTAB);
@@ -54,12 +52,12 @@ impl Instances {
         });
     }
 
-    /// Replaces the faults of an instance, for example by `--fail 100%`. Does not wait for it.
+    /// Replaces an instance's injected faults (such as `--fail 100%`). Takes effect asynchronously.
     pub(crate) fn set_faults(&self, id: &str, flags: &str) {
         self.running[id].send_line(flags);
     }
 
-    /// Stops an instance (SIGTERM), and waits until it has drained and ended.
+    /// Sends SIGTERM to an instance and waits for it to drain and exit.
     pub(crate) fn stop(&mut self, id: &str) {
         assert_eq!(
             self.running
@@ -70,8 +68,7 @@ impl Instances {
         );
     }
 
-    /// Freezes an instance (SIGSTOP). Its connections stay open, as those of a machine that is
-    /// gone.
+    /// Sends SIGSTOP to an instance. Its connections stay open, as if its machine had lost power.
     pub(crate) fn freeze(&self, id: &str) {
         self.running[id].signal(Signal::STOP);
     }
@@ -81,10 +78,10 @@ impl Instances {
         self.running.remove(id).expect("a running instance").kill();
     }
 
-    /// Waits until an instance has drained and ended, after the teardown of its group.
+    /// Waits for an instance to drain and exit after its group is torn down.
     pub(crate) fn wait_for_exit(&mut self, id: &str) {
         let mut process = self.running.remove(id).expect("a running instance");
-        let ended = wait_until(&format!("{id} to leave"), || process.status());
-        assert!(ended.success(), "{id} ended with {ended}");
+        let ended = wait_until(&format!("{id} to exit"), || process.status());
+        assert!(ended.success(), "{id} exited with {ended}");
     }
 }

@@ -1,10 +1,8 @@
-//! Tests of third-party clients against real replicas: grpcio, grpc-js, grpc-go, grpc-java, Envoy
-//! and
-//! `dig`. The client crate of Trimtab runs beside them.
+//! Interoperability tests that run grpcio, grpc-js, grpc-go, grpc-java, Envoy, `dig` and the
+//! Trimtab client crate against real replicas.
 //!
-//! `tests/system/interop/install` installs the clients. Scenarios add rows to the table in
-//! docs/reference/client-support.md.
-//! `TRIMTAB_BLESS=1` writes it.
+//! Install the clients with `tests/system/interop/install`. Results are checked against the table
+//! in docs/reference/client-support.md; set `TRIMTAB_BLESS=1` to update it.
 //!
 //! `cargo full --test interop [NAME]` runs the scenarios whose names contain NAME.
 
@@ -13,7 +11,7 @@
     clippy::panic,
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "a test fails by panicking, and tells how it went"
+    reason = "tests fail by panicking and print their progress"
 )]
 
 mod admin;
@@ -31,7 +29,7 @@ mod table;
 
 use std::process::ExitCode;
 
-/// The program under test.
+/// The binary under test.
 const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
 
 fn main() -> ExitCode {

@@ -1,5 +1,5 @@
-//! Compares the conformance table with its copy in docs/reference/client-support.md. With
-//! `TRIMTAB_BLESS=1`, it writes the copy.
+//! Checks results against the table in docs/reference/client-support.md, or updates the table if
+//! `TRIMTAB_BLESS=1` is set.
 
 use std::fs;
 
@@ -11,8 +11,9 @@ const PAGE: &str = concat!(
     "/../docs/reference/client-support.md"
 );
 
-/// Returns a message for each row that failed, or that differs from the page. `is_complete`: all
-/// scenarios have passed, so the page must have exactly these rows.
+/// Returns a message for each row that failed or doesn't match the page.
+///
+/// `is_complete` means that every scenario ran and passed, so extra rows on the page are stale.
 pub(crate) fn check(rows: &[Row], is_complete: bool) -> Vec<String> {
     let failed = rows.iter().filter(|row| !row.has_passed());
     let mut problems: Vec<String> = failed.map(|row| format!("failed: {row}")).collect();
@@ -28,7 +29,7 @@ pub(crate) fn check(rows: &[Row], is_complete: bool) -> Vec<String> {
     let printed: Vec<Row> = table.lines().filter_map(Row::parse).collect();
 
     if std::env::var_os("TRIMTAB_BLESS").is_some() {
-        // Rows keep their place on the page, because scenarios end in any order.
+        // Preserve the page's row order, because scenarios can finish in any order.
         let kept = printed.iter().filter_map(|old| {
             let unless_complete = (!is_complete).then_some(old);
             find(rows, old).or(unless_complete)
@@ -55,7 +56,7 @@ pub(crate) fn check(rows: &[Row], is_complete: bool) -> Vec<String> {
     problems
 }
 
-/// The first two lines of the table.
+/// Returns the table's header and delimiter rows.
 fn head() -> String {
     let kinds = Kind::ALL.map(|kind| kind.to_string()).join(" | ");
     format!("| | {kinds} |\n|---|{}\n", "---|".repeat(Kind::ALL.len()))

@@ -1,4 +1,4 @@
-//! Runs the scenarios, and checks the table of their results.
+//! Runs the scenarios and checks the resulting conformance table.
 
 use std::fs;
 use std::path::Path;
@@ -12,13 +12,13 @@ use crate::installs::Installs;
 use crate::scenarios::{CONCURRENT, EXCLUSIVE, MEASUREMENTS, Scenario};
 use crate::{page, table};
 
-/// The default number of scenarios of [`CONCURRENT`] that run at the same time.
+/// Default number of [`CONCURRENT`] scenarios to run in parallel.
 const CONCURRENCY: usize = 4;
 
 static INSTALLS: LazyLock<Result<Installs, String>> = LazyLock::new(Installs::find);
 
-/// A scenario of [`EXCLUSIVE`] takes the write lock, and the others take the read lock. Under
-/// nextest each scenario has its own process, and `.config/nextest.toml` has the same rule.
+/// Write-locked by [`EXCLUSIVE`] scenarios and read-locked by the rest. nextest runs each scenario
+/// in a separate process, so `.config/nextest.toml` enforces the same rule there.
 static CORES: RwLock<()> = RwLock::new(());
 
 pub(crate) fn run() -> ExitCode {

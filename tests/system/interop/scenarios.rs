@@ -38,14 +38,14 @@ pub(crate) struct Scenario {
     pub(crate) run: fn(&Installs, &Path),
 }
 
-/// Scenarios whose callers must keep a high rate. Each gets all cores.
+/// Scenarios that must sustain a high request rate, and therefore run alone.
 pub(crate) const EXCLUSIVE: &[Scenario] = &[
     Scenario {
-        name: "go_and_java_lose_no_call",
+        name: "go_and_java_drop_no_requests",
         run: go_and_java::without_tls,
     },
     Scenario {
-        name: "go_and_java_lose_no_call_with_tls",
+        name: "go_and_java_drop_no_requests_with_tls",
         run: go_and_java::with_tls,
     },
     Scenario {
@@ -53,7 +53,7 @@ pub(crate) const EXCLUSIVE: &[Scenario] = &[
         run: conformance::run,
     },
     Scenario {
-        name: "xds_clients_leave_release_that_dies_without_quorum",
+        name: "xds_clients_avoid_dead_release_without_quorum",
         run: without_quorum::run,
     },
     Scenario {
@@ -62,13 +62,13 @@ pub(crate) const EXCLUSIVE: &[Scenario] = &[
     },
 ];
 
-/// Scenarios that take minutes, and print figures for the docs. They are ignored by default.
+/// Slow scenarios that print measurements for the docs. Ignored by default.
 pub(crate) const MEASUREMENTS: &[Scenario] = &[Scenario {
-    name: "times_of_a_failover",
+    name: "measure_failover_times",
     run: regions::measure,
 }];
 
-/// Scenarios that wait more than they compute. They start in this order, so long ones come first.
+/// Scenarios that mostly wait and can share the CPU. They start in this order, longest first.
 pub(crate) const CONCURRENT: &[Scenario] = &[
     Scenario {
         name: "go_and_java_use_a_renewed_certificate",
@@ -79,7 +79,7 @@ pub(crate) const CONCURRENT: &[Scenario] = &[
         run: tutorials::java,
     },
     Scenario {
-        name: "official_protos_know_every_field_of_ours",
+        name: "xds_messages_match_official_protos",
         run: protos::run,
     },
     Scenario {
@@ -87,23 +87,23 @@ pub(crate) const CONCURRENT: &[Scenario] = &[
         run: tutorials::first_release,
     },
     Scenario {
-        name: "call_quiet_for_25_s_to_plain_grpc_server_is_answered",
+        name: "idle_rpc_stays_within_grpc_ping_limit",
         run: idle_request::run,
     },
     Scenario {
-        name: "edge_and_crate_report_traits_alike_and_change_no_response",
+        name: "edge_and_crate_report_same_response_features",
         run: response_features::run,
     },
     Scenario {
-        name: "rollout_judges_release_by_a_query_to_prometheus",
+        name: "rollout_evaluates_prometheus_queries",
         run: queries::run,
     },
     Scenario {
-        name: "rollout_takes_back_grpc_release_that_leaves_a_field_empty",
+        name: "missing_protobuf_field_triggers_rollback",
         run: verdicts::empty_field,
     },
     Scenario {
-        name: "tutorial_keeps_a_chain_in_the_new_release",
+        name: "tutorial_for_sticky_routing",
         run: tutorials::chain,
     },
     Scenario {
@@ -111,15 +111,15 @@ pub(crate) const CONCURRENT: &[Scenario] = &[
         run: over_tls::expiry,
     },
     Scenario {
-        name: "java_that_is_slow_to_greet_connects",
+        name: "java_connects_despite_slow_handshake",
         run: go_and_java::slow_start,
     },
     Scenario {
-        name: "client_below_run_makes_its_first_call_without_the_registry",
+        name: "client_under_run_sends_first_request_during_registry_outage",
         run: under_run::first_request_without_registry,
     },
     Scenario {
-        name: "client_below_run_needs_no_bootstrap_with_tls",
+        name: "client_under_run_needs_no_bootstrap_with_tls",
         run: under_run::over_tls,
     },
     Scenario {
@@ -131,7 +131,7 @@ pub(crate) const CONCURRENT: &[Scenario] = &[
         run: tutorials::http,
     },
     Scenario {
-        name: "edge_and_crate_report_outcomes_alike",
+        name: "edge_and_crate_report_same_outcomes",
         run: outcomes::run,
     },
     Scenario {
@@ -139,11 +139,11 @@ pub(crate) const CONCURRENT: &[Scenario] = &[
         run: public_edge::run,
     },
     Scenario {
-        name: "dark_release_is_called_by_its_name",
+        name: "dark_release_is_reachable_by_name",
         run: by_name::run,
     },
     Scenario {
-        name: "edge_sends_host_to_its_release_or_refuses_it",
+        name: "edge_routes_by_host_header",
         run: edge_hosts::run,
     },
     Scenario {
@@ -151,19 +151,19 @@ pub(crate) const CONCURRENT: &[Scenario] = &[
         run: edge_hosts::gateway,
     },
     Scenario {
-        name: "calls_fail_over_to_another_region_and_return",
+        name: "traffic_fails_over_to_another_region_and_back",
         run: regions::planned,
     },
     Scenario {
-        name: "edge_passes_ordinary_http",
+        name: "edge_proxies_http_transparently",
         run: plain_http::run,
     },
     Scenario {
-        name: "rules_route_calls_of_all_clients_alike",
+        name: "all_clients_evaluate_rules_identically",
         run: rules::run,
     },
     Scenario {
-        name: "callers_name_their_release",
+        name: "callers_identify_their_release",
         run: dependencies::run,
     },
     Scenario {
@@ -171,7 +171,7 @@ pub(crate) const CONCURRENT: &[Scenario] = &[
         run: sticky::run,
     },
     Scenario {
-        name: "policy_ejects_an_instance_but_no_release",
+        name: "policy_ejects_instances_but_not_whole_releases",
         run: policy::ejection,
     },
     Scenario {
@@ -179,11 +179,11 @@ pub(crate) const CONCURRENT: &[Scenario] = &[
         run: policy::balancing,
     },
     Scenario {
-        name: "policy_raises_new_groups_and_instances_slowly",
+        name: "policy_slow_starts_new_instances",
         run: policy::slow_start,
     },
     Scenario {
-        name: "a_refusal_is_shown_to_the_operator",
+        name: "nack_is_shown_in_status",
         run: nack::run,
     },
     Scenario {
@@ -191,39 +191,39 @@ pub(crate) const CONCURRENT: &[Scenario] = &[
         run: by_metrics::healthy_with_grpcio,
     },
     Scenario {
-        name: "rollout_takes_back_bad_release_by_its_metrics",
+        name: "instance_metrics_trigger_rollback",
         run: by_metrics::with_dns_callers,
     },
     Scenario {
-        name: "rollout_takes_back_bad_release_called_by_the_crate",
+        name: "crate_load_reports_trigger_rollback",
         run: verdicts::with_client_crate,
     },
     Scenario {
-        name: "rollout_takes_back_bad_release_called_by_envoy",
+        name: "envoy_load_reports_trigger_rollback",
         run: verdicts::through_envoy,
     },
     Scenario {
-        name: "rollout_takes_back_bad_release_called_by_grpcio",
+        name: "grpcio_load_reports_trigger_rollback",
         run: verdicts::from_grpcio,
     },
     Scenario {
-        name: "xds_clients_report_each_call_once",
+        name: "xds_clients_report_each_request_once",
         run: reports::run,
     },
     Scenario {
-        name: "envoy_reports_calls_that_hang",
+        name: "envoy_reports_hung_requests",
         run: faults::through_envoy,
     },
     Scenario {
-        name: "grpcio_reports_calls_that_hang",
+        name: "grpcio_reports_hung_requests",
         run: faults::from_grpcio,
     },
     Scenario {
-        name: "request_that_returns_to_envoy_is_refused",
+        name: "envoy_detects_routing_loop",
         run: proxy_loop::run,
     },
     Scenario {
-        name: "weights_reach_older_clients",
+        name: "older_clients_honor_weights",
         run: older::run,
     },
     Scenario {

@@ -1,4 +1,4 @@
-//! An HTTP/1.1 instance that answers as each request says, and the callers for it.
+//! An HTTP/1.1 instance whose responses are controlled by request headers, and a client for it.
 
 use std::io;
 use std::sync::Arc;
@@ -21,23 +21,23 @@ use trimtab_tests::address::unused_address;
 
 use crate::callers::Edge;
 
-/// The response that a request asks for.
+/// The response that the instance should send.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseSpec {
     pub(crate) status: u16,
-    /// The time until the headers.
+    /// Delay before sending the headers.
     pub(crate) latency: Duration,
-    /// The size of the body.
+    /// Body size.
     pub(crate) bytes: usize,
     pub(crate) fault: Option<Fault>,
 }
 
-/// A fault that the HTTP status does not show.
+/// A failure that isn't reflected in the HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Fault {
-    /// No headers come.
+    /// The final response headers are never sent.
     Hangs,
-    /// The connection closes within the body.
+    /// The connection closes partway through the body.
     Breaks,
     /// The body never ends.
     Stalls,
@@ -45,13 +45,13 @@ pub(crate) enum Fault {
     GrpcWeb,
 }
 
-/// A running instance. It is registered until this is dropped.
+/// A running instance, registered until dropped.
 pub(crate) struct Instance {
     requests: Arc<AtomicUsize>,
     registration: Registration,
 }
 
-/// Calls through an Envoy, or with the client crate.
+/// Sends requests through either Envoy or the client crate.
 #[derive(Clone)]
 pub(crate) struct Caller {
     edge: Option<String>,
@@ -74,7 +74,7 @@ impl Caller {
         Request::get(url).header("host", host)
     }
 
-    /// A request that v1 and v2 answer alike.
+    /// Builds a request that gets `response` from both v1 and v2.
     pub(crate) fn request(
         &self,
         service: &str,
@@ -86,7 +86,7 @@ impl Caller {
             .header("v1", script(response))
     }
 
-    /// Returns when the headers of the response have arrived.
+    /// Sends a request and returns once the response headers arrive.
     pub(crate) async fn begin(self, request: request::Builder) -> Result<Response<Body>, BoxError> {
         let request = request.body(Empty::new())?;
         Ok(match self.edge {
@@ -95,7 +95,7 @@ impl Caller {
         })
     }
 
-    /// Reads the whole response, unless it fails.
+    /// Sends a request and reads the entire response, ignoring errors.
     pub(crate) async fn send(self, request: request::Builder) {
         if let Ok(response) = self.begin(request).await {
             let _any_end = response.into_body().collect().await;
@@ -108,14 +108,16 @@ impl Instance {
         self.registration.id()
     }
 
-    /// The number of requests that it has read.
+    /// Returns the number of requests received.
     pub(crate) fn requests(&self) -> usize {
         self.requests.load(Ordering::SeqCst)
     }
 }
 
-/// Starts and registers an instance. It obeys the request header with the name of its group, and
-/// returns each header `echo: NAME: VALUE`.
+/// Starts and registers an instance.
+///
+/// The request header named after `group` specifies the response, as `STATUS MICROS BYTES FAULT`.
+/// Each `echo: NAME: VALUE` request header adds a response header.
 pub(crate) async fn instance(client: &Client, service: &str, group: &'static str) -> Instance {
     let listener = TcpListener::bind(unused_address()).await.expect("bound");
     let address = listener.local_addr().expect("an address").to_string();

@@ -1,5 +1,5 @@
-//! The conformance table of docs/reference/client-support.md. It has a row for each check, and a
-//! column for each kind of caller. All scenarios add their rows to the same table.
+//! Collects all scenarios' results into the conformance table for docs/reference/client-support.md,
+//! with a row per check and a column per client.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -9,12 +9,12 @@ use parking_lot::Mutex;
 
 use crate::callers::Kind;
 
-const UNSUPPORTED: &str = "cannot: ";
+const UNSUPPORTED: &str = "unsupported: ";
 const NOT_TESTED: &str = "not tested";
 
 static ROWS: Mutex<Vec<Row>> = Mutex::new(Vec::new());
 
-/// The result of one check for one kind of caller.
+/// One client's result for one check.
 #[derive(Debug, Clone)]
 pub(crate) struct Cell {
     text: String,
@@ -28,14 +28,14 @@ pub(crate) struct Row {
     cells: Vec<Cell>,
 }
 
-/// A caller whose results have a column.
+/// Maps a caller to its column in the table.
 pub(crate) trait Column: Sync {
     fn kind(&self) -> Kind;
 }
 
-/// Adds a row. Runs `evaluate` for all callers at the same time. Other columns are "not tested".
+/// Adds a row by running `evaluate` on all callers in parallel. Other columns are "not tested".
 pub(crate) fn row<C: Column>(what: &str, callers: &[C], evaluate: impl Fn(&C) -> Cell + Sync) {
-    let judged: HashMap<Kind, Cell> = thread::scope(|scope| {
+    let cells: HashMap<Kind, Cell> = thread::scope(|scope| {
         let evaluate = &evaluate;
         let started = callers
             .iter()
@@ -44,33 +44,33 @@ pub(crate) fn row<C: Column>(what: &str, callers: &[C], evaluate: impl Fn(&C) ->
         let ended = threads.into_iter().map(|thread| thread.join());
         ended.map(|cell| cell.expect(what)).collect()
     });
-    let cell = |kind| judged.get(kind).cloned().unwrap_or_else(Cell::not_tested);
+    let cell = |kind| cells.get(kind).cloned().unwrap_or_else(Cell::not_tested);
     let row = Row {
         what: what.to_owned(),
         cells: Kind::ALL.iter().map(cell).collect(),
     };
-    // Printed at once, to show progress.
+    // Print the row immediately to show progress.
     println!("  {row}");
     ROWS.lock().push(row);
 }
 
-/// The rows that the scenarios have added.
+/// Returns the rows added so far.
 pub(crate) fn rows() -> Vec<Row> {
     ROWS.lock().clone()
 }
 
 impl Cell {
-    /// A measured result. `passed`: whether the check passed.
+    /// Creates a cell for a measured result.
     pub(crate) fn new(text: String, passed: bool) -> Self {
         Cell { text, passed }
     }
 
-    /// The client lacks the feature.
+    /// Creates a cell for a feature that the client doesn't support.
     pub(crate) fn unsupported(reason: &str) -> Self {
         Cell::new(format!("{UNSUPPORTED}{reason}"), true)
     }
 
-    /// For a check that has no row.
+    /// Asserts that the check passed, for results that aren't added to the table.
     #[track_caller]
     pub(crate) fn assert_passed(&self, what: &str) {
         assert!(self.passed, "{what}: {}", self.text);
@@ -82,7 +82,7 @@ impl Cell {
 }
 
 impl Row {
-    /// Reads a line of a table in Markdown.
+    /// Parses a Markdown table row.
     pub(crate) fn parse(line: &str) -> Option<Row> {
         let mut texts = line.strip_prefix("| ")?.strip_suffix(" |")?.split(" | ");
         let what = texts.next()?.to_owned();
@@ -91,12 +91,13 @@ impl Row {
         Some(Row { what, cells })
     }
 
-    /// Whether the check passed for all callers.
+    /// Returns whether the check passed for all callers.
     pub(crate) fn has_passed(&self) -> bool {
         self.cells.iter().all(|cell| cell.passed)
     }
 
-    /// The cells that are the same in each run: those without a measured result.
+    /// Returns the text of unsupported and untested cells. Measurements vary between runs, so they
+    /// map to `None`.
     pub(crate) fn marks(&self) -> Vec<Option<&str>> {
         let is_mark = |text: &&str| text.starts_with(UNSUPPORTED) || *text == NOT_TESTED;
         let texts = self.cells.iter().map(|cell| cell.text.as_str());
@@ -111,7 +112,7 @@ impl fmt::Display for Row {
             if *passed {
                 write!(formatter, " {text} |")?;
             } else {
-                write!(formatter, " **WRONG: {text}** |")?;
+                write!(formatter, " **FAILED: {text}** |")?;
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The processes of a scenario that are not replicas: instances, callers, deploy scripts, readers.
+//! The processes that use the registry: instances, callers, deploy scripts and readers.
 
 mod caller;
 mod instance;
@@ -15,14 +15,12 @@ pub(crate) use instance::Instance;
 pub(crate) use reader::Reader;
 pub(crate) use script::{Script, text as route_text};
 
-/// The first argument of this program when it runs as such a process. The second argument is a
-/// [`Actor`] as JSON.
-pub(crate) const ACTOR_ARG: &str = "play";
+/// First argument that makes the test binary run as an actor. The second is an [`Actor`] as JSON.
+pub(crate) const ACTOR_ARG: &str = "actor";
 
-/// The name of the service that the instances serve.
 pub(crate) const SERVICE: &str = "catalog";
 
-/// The kind of a process, with its settings.
+/// An actor's role and configuration.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Actor {
     Instance(Instance),
@@ -31,9 +29,9 @@ pub(crate) enum Actor {
     Reader(Reader),
 }
 
-/// Runs as this kind of process until stdin closes.
+/// Runs the JSON-encoded actor until stdin closes.
 pub(crate) fn run(actor: &str) -> ExitCode {
-    let actor: Actor = serde_json::from_str(actor).expect("a part as JSON");
+    let actor: Actor = serde_json::from_str(actor).expect("an actor as JSON");
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -45,17 +43,16 @@ pub(crate) fn run(actor: &str) -> ExitCode {
             Actor::Reader(reader) => reader.run().await,
         }
     });
-    // Ends the process at once, also if other threads still run.
+    // Exit without waiting for background threads.
     std::process::exit(0)
 }
 
-/// Waits until stdin closes.
 async fn wait_for_stdin_close() {
-    let (say, observed) = oneshot::channel();
+    let (sender, observed) = oneshot::channel();
     std::thread::spawn(move || {
-        // An error counts as the end of stdin.
+        // Treat a read error as EOF.
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-        let _ = say.send(());
+        let _ = sender.send(());
     });
     let _ = observed.await;
 }

@@ -1,5 +1,4 @@
-//! Tests the checks: they accept a small correct history, and find each violation that is added to
-//! it.
+//! Tests the checker itself, which must accept a valid history and detect each injected violation.
 
 use std::collections::BTreeMap;
 
@@ -10,56 +9,57 @@ use crate::actors::{SERVICE, route_text};
 use crate::oracles::{History, violated_guarantees};
 use crate::record::{Call, CallResponse, Event, ObservedView, ReplicaRead};
 
-/// The name of a guarantee, and a change of the history that violates it.
+/// A guarantee's name and a mutation that violates it.
 type Case = (&'static str, fn(&mut History));
 
-/// A time long after all other events of the history, in microseconds.
+/// A timestamp long after every other event, in microseconds.
 const MUCH_LATER: u64 = 60_000_000;
 
 const CASES: [Case; 13] = [
-    ("the order of route changes", |history| {
+    ("route changes are linearizable", |history| {
         script(history).push(read(500, 3, "v1"))
     }),
     ("acknowledged changes are kept", |history| {
         history.routes[0]["after"] = after("v1")
     }),
-    ("every call is answered", |history| {
+    ("every request succeeds", |history| {
         caller(history).push(call(500, 10, Err("nobody".to_owned())));
     }),
-    ("traffic goes on", |history| {
+    ("traffic keeps flowing", |history| {
         caller(history).push(call(MUCH_LATER, 10, response("v2", 10)))
     }),
-    ("calls follow the newest view", |history| {
+    ("requests use the latest view", |history| {
         caller(history).push(call(260, 10, response("v1", 3)))
     }),
-    ("no caller goes back", |history| {
+    ("caller revisions never decrease", |history| {
         caller(history).push(Event::Follows {
             at: 600,
             revision: 3,
         })
     }),
-    ("no call by an older view after its ack", |history| {
+    ("no stale routing after an ack", |history| {
         caller(history).push(call(500, 3, response("v1", 3)));
     }),
-    ("a group at 0 gets nothing", |history| {
+    ("unweighted groups get no traffic", |history| {
         caller(history).push(call(500, 10, response("v1", 10)))
     }),
-    ("no replica goes back", |history| {
+    ("replica revisions never decrease", |history| {
         history.reader.push(observed_view(600, 10, "v2", &["a"]))
     }),
-    ("no living instance is removed", |history| {
+    ("live instances are never removed", |history| {
         history.reader.push(observed_view(600, 12, "v2", &[]))
     }),
-    ("the dead go", |history| history.reader.truncate(3)),
-    ("reads go on", |history| {
+    ("dead instances are removed", |history| {
+        history.reader.truncate(3)
+    }),
+    ("reads stay available", |history| {
         history.reader.push(replica_read(MUCH_LATER, 10))
     }),
-    ("watches go on", |history| history.reader.truncate(2)),
+    ("watches stay current", |history| history.reader.truncate(2)),
 ];
 
-/// # Panics
-/// When a check misses a violation, or rejects the correct history.
-pub(crate) fn show() {
+/// Runs the self-test, panicking if the checker misses a violation or rejects the valid history.
+pub(crate) fn run() {
     assert_eq!(violated_guarantees(&valid_history()), [""; 0]);
     for (guarantee, break_it) in CASES {
         let mut history = valid_history();
@@ -73,8 +73,8 @@ pub(crate) fn show() {
     println!("the checks found all {} planted violations", CASES.len());
 }
 
-/// A correct history: a script shifts all traffic from v1 to v2, a caller uses the new route, and
-/// instance b is killed.
+/// Returns a valid history in which traffic shifts from v1 to v2, a caller picks up the new route,
+/// and instance b is killed.
 fn valid_history() -> History {
     let mut history = History {
         started_at: 1,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// The time since the machine started, in microseconds. `std::time::Instant` reads the same clock,
-/// but a process cannot send an `Instant` to another process.
+/// Returns microseconds since boot. This is the clock behind `std::time::Instant`, but the value
+/// can be sent to other processes.
 pub(crate) fn now() -> u64 {
     let time = clock_gettime(ClockId::Monotonic);
     u64::try_from(time.tv_sec).unwrap_or(0) * 1_000_000

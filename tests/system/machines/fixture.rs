@@ -1,5 +1,4 @@
-//! The common setup of all scenarios: replicas, instances in three zones, callers, deploy scripts
-//! and a reader.
+//! Shared scenario setup: replicas, instances in three zones, callers, deploy scripts and a reader.
 
 mod end;
 
@@ -19,27 +18,26 @@ use crate::process::Process;
 use crate::record::Event;
 use crate::replicas::{Replicas, host};
 
-/// The host of callers, scripts and the reader. No scenario disturbs the network of this host.
+/// The host that runs the callers, scripts and reader. Its network is never disrupted.
 const CONSOLE: &str = "console";
 
 const REPLICAS: u64 = 3;
 const CALLERS: usize = 3;
 const SCRIPTS: usize = 2;
 
-/// The zones. All instances of a zone run on one host.
+/// Zone names. Each zone is a single host.
 pub(crate) const ZONES: [&str; 3] = ["za", "zb", "zc"];
 
-/// The releases. Every zone has at least one instance of each release.
+/// Release names. Every zone runs at least one instance of each.
 pub(crate) const GROUPS: [&str; 2] = ["v1", "v2"];
 
-/// The settings of a scenario.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Settings {
-    /// The TTL of the leases of all instances.
+    /// Lease TTL for all instances.
     pub(crate) ttl: Duration,
-    /// The number of instances of each release in each zone.
+    /// Instances per release per zone.
     pub(crate) per_zone: usize,
-    /// The maximum delay of removals when many instances stop their keepalives at once.
+    /// How long mass-expiry protection can delay removals.
     pub(crate) mass_expiry_hold: Duration,
 }
 
@@ -53,11 +51,11 @@ impl Default for Settings {
     }
 }
 
-/// A running scenario. Dropping this value ends all processes and deletes the network. Logs and
-/// records remain.
+/// A running scenario. Dropping it kills all processes and deletes the network, but keeps the logs
+/// and recorded events.
 #[derive(Debug)]
 pub(crate) struct Fixture {
-    // Rust drops the fields in this order: the processes must end before the network is deleted.
+    // Fields drop in order, and processes must exit before the network is deleted.
     pub(crate) replicas: Replicas,
     instances: BTreeMap<String, Process>,
     callers: Vec<Process>,
@@ -66,19 +64,19 @@ pub(crate) struct Fixture {
     pub(crate) network: Network,
     pub(crate) settings: Settings,
     directory: PathBuf,
-    /// The time of each kill in microseconds, by instance id.
+    /// When each instance was killed, in microseconds.
     killed: BTreeMap<String, u64>,
     started_at: u64,
     /// The route before the scripts start.
     start: Option<ObservedRoute>,
-    /// Replicas that must answer reads and show changes without a long delay.
+    /// Replicas that must keep serving reads and delivering changes promptly.
     pub(crate) steady: Vec<u64>,
-    /// Replicas that must answer reads without a long delay, but can show changes late.
+    /// Replicas that must keep serving reads promptly, but may be stale.
     pub(crate) responsive: Vec<u64>,
 }
 
 impl Fixture {
-    /// Creates the network, starts all processes, and waits until the registry answers a change.
+    /// Creates the network, starts all processes and waits until the registry is handling writes.
     pub(crate) fn new(directory: &Path, settings: Settings) -> Self {
         let mut fixture = Self::empty(directory, settings);
         fixture.start_replicas();
@@ -88,7 +86,7 @@ impl Fixture {
 
     /// Creates only the network, for scenarios that change settings before the replicas start.
     pub(crate) fn empty(directory: &Path, settings: Settings) -> Self {
-        // Only the logs and records of the last run are kept.
+        // Discard the previous run's output.
         let _ = std::fs::remove_dir_all(directory);
         std::fs::create_dir_all(directory).expect("the directory is created");
         let hosts: Vec<String> = (1..=REPLICAS).map(host).collect();
@@ -124,7 +122,7 @@ impl Fixture {
         self.replicas.leader(&self.network, &self.replicas.ids());
     }
 
-    /// Starts all processes except the replicas, and waits until the registry answers a change.
+    /// Starts all actors and waits until the registry is handling writes.
     pub(crate) fn start_actors(&mut self) {
         for zone in ZONES {
             for group in GROUPS {
@@ -186,7 +184,7 @@ impl Fixture {
         let mut command = self.network.command(at, &program.to_string_lossy());
         command.args([
             ACTOR_ARG,
-            &serde_json::to_string(actor).expect("a part as JSON"),
+            &serde_json::to_string(actor).expect("an actor as JSON"),
         ]);
         Process::start(name, command, &self.directory)
     }
@@ -218,8 +216,8 @@ impl Fixture {
         self.killed.insert(id.to_owned(), clock::now());
     }
 
-    /// Waits until the registry answers a change that a script requests after this call starts. A
-    /// refusal is an answer. Returns the time from the start of this call to the first answer.
+    /// Waits for the registry to accept or reject a change that a script submits from now on, and
+    /// returns how long that took.
     pub(crate) fn wait_for_change(&self) -> Duration {
         let since = clock::now();
         let acknowledged = wait_until("a change to be acknowledged", || {
@@ -241,7 +239,7 @@ impl Fixture {
         request.collect()
     }
 
-    /// The number of changes that were requested and answered between two times, in microseconds.
+    /// Counts the changes that started and completed between two microsecond timestamps.
     pub(crate) fn changes_within(&self, from: u64, to: u64) -> usize {
         let within = |operation: &Operation| {
             operation.is_change()
@@ -254,7 +252,7 @@ impl Fixture {
             .count()
     }
 
-    /// The status of each instance by id, from one replica. `None` if the replica does not answer.
+    /// Returns each instance's status according to `replica`, or `None` if it doesn't respond.
     pub(crate) fn statuses(&self, replica: u64) -> Option<BTreeMap<String, String>> {
         let view = self.replicas.view(&self.network, replica)?;
         let text = |value: &serde_json::Value| value.as_str().map(str::to_owned);
@@ -263,7 +261,7 @@ impl Fixture {
             .collect()
     }
 
-    /// Waits for this time, while all processes continue.
+    /// Lets the scenario run for `time`.
     pub(crate) fn run_for(&self, time: Duration) {
         std::thread::sleep(time);
     }

@@ -1,16 +1,17 @@
-//! Tests with real processes in network namespaces, while networks, processes and disks fail.
+//! Fault injection tests that run real processes in network namespaces and subject them to network,
+//! process and disk failures.
 //!
-//! docs/internals/fault-injection.md describes the scenarios and the checks. The replicas run
-//! `trimtab serve`. All other processes of a scenario run this test program: see `actors`.
+//! Replicas run `trimtab serve`, and every other process re-executes this binary (see `actors`).
+//! docs/internals/fault-injection.md describes the scenarios and what they check.
 //!
-//! `cargo full --test machines [NAME]` runs the scenarios whose name contains NAME.
+//! `cargo full --test machines [NAME]` runs the scenarios whose names contain NAME.
 
 #![allow(
     clippy::expect_used,
     clippy::panic,
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "a test fails by panicking, and tells how it went"
+    reason = "tests fail by panicking and print their progress"
 )]
 
 mod actors;

@@ -1,47 +1,47 @@
-//! Hosts that are connected to a virtual switch. Scenarios can disconnect a host, and drop or delay
-//! its packets.
+//! A virtual switched network that can disconnect hosts and drop or delay their packets.
 //!
-//! Each host is a network namespace with an address in 127.0.0.0/8. The setting `route_localnet`
-//! lets the kernel send packets with such addresses to other hosts. All network devices are in the
-//! namespaces, and no packet leaves them.
+//! Each host is a network namespace with an address in 127.0.0.0/8, made routable by the
+//! `route_localnet` sysctl. Every device lives inside a namespace, so no packets reach the real
+//! network.
 
 use std::io;
 use std::net::Ipv4Addr;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Prefix of the network namespaces. The id of the process that created them follows.
+/// Prefix for namespace names, followed by the PID of the process that created them.
 const PREFIX: &str = "trimtab-";
 
-/// A MAC address that no host has.
+/// An unassigned MAC address, used to blackhole packets.
 const NO_HOST: &str = "02:00:00:00:00:fe";
 
 static NEXT_ID: AtomicU32 = AtomicU32::new(0);
 
-/// The hosts and the switch. Dropping this value deletes their namespaces.
+/// A set of hosts connected to a switch. Their namespaces are deleted on drop.
 #[derive(Debug)]
 pub(crate) struct Network {
     prefix: String,
     hosts: Vec<String>,
 }
 
-/// The tool that drops packets at random.
+/// The tool used to inject random packet loss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LossTool {
     /// `tc netem`: drops and delays packets.
     Netem,
-    /// `iptables`: only drops packets. For kernels without netem.
+    /// `iptables`: a fallback for kernels without netem, which can't add delay.
     Statistic,
 }
 
 // === impl Network ===
 
 impl Network {
-    /// Creates the switch and these hosts. Each name is also the name of a network interface: at
-    /// most 15 characters.
+    /// Creates the switch and hosts. Host names double as interface names, so they're limited to 15
+    /// characters.
     ///
     /// # Errors
-    /// When a command fails. The error contains the command and its stderr.
+    ///
+    /// Returns the command and its stderr if a command fails.
     pub(crate) fn new(hosts: &[&str]) -> io::Result<Self> {
         let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let mut network = Network {
@@ -61,12 +61,13 @@ impl Network {
     /// Creates a host and connects it to the switch.
     ///
     /// # Errors
-    /// As [`Network::new`].
+    ///
+    /// See [`Network::new`].
     pub(crate) fn add(&mut self, host: &str) -> io::Result<()> {
         let (own, switch) = (self.namespace(host), self.namespace("switch"));
         ip(&["netns", "add", &own])?;
         self.hosts.push(host.to_owned());
-        // A new device copies the `default` setting, so this comes before eth0.
+        // Set this before creating eth0, which inherits the `default` value.
         let localnet =
             "for at in all default; do echo 1 > /proc/sys/net/ipv4/conf/$at/route_localnet; done";
         run(Command::new("ip").args(["netns", "exec", &own, "sh", "-c", localnet]))?;
@@ -79,7 +80,7 @@ impl Network {
         ])?;
         ip(&["-n", &switch, "link", "set", "dev", host, "up"])?;
         ip(&["-n", &own, "link", "set", "dev", "lo", "up"])?;
-        // This also removes the route that sends all of 127.0.0.0/8 to this host.
+        // Deleting the address also deletes the local route that would capture all of 127.0.0.0/8.
         ip(&["-n", &own, "addr", "del", "127.0.0.1/8", "dev", "lo"])?;
         let address = format!("{}/24", self.address(host));
         ip(&[
@@ -93,26 +94,22 @@ impl Network {
         format!("{}-{host}", self.prefix)
     }
 
-    /// The address of a host.
-    ///
-    /// # Panics
-    /// When there is no such host.
+    /// Returns a host's address, panicking if the host doesn't exist.
     pub(crate) fn address(&self, host: &str) -> Ipv4Addr {
         let at = self.hosts.iter().position(|known| known == host);
         let number = at.unwrap_or_else(|| panic!("no host {host}")) + 1;
         Ipv4Addr::new(127, 77, 0, u8::try_from(number).expect("at most 255 hosts"))
     }
 
-    /// A command that runs `program` on a host. `ip` starts it with `exec`, so the process id is
-    /// that of the program.
+    /// Returns a command that runs `program` on a host. `ip` uses `exec`, so the child's PID is the
+    /// program's own.
     pub(crate) fn command(&self, host: &str, program: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace(host), program]);
         command
     }
 
-    /// Disconnects a host from the switch: it receives no packets, and its packets reach no other
-    /// host.
+    /// Disconnects a host from the switch, cutting off traffic in both directions.
     pub(crate) fn unplug(&self, host: &str) {
         self.set_link(host, "down");
     }
@@ -126,8 +123,7 @@ impl Network {
         ip(&["-n", &switch, "link", "set", "dev", host, to]).expect("the switch port is set");
     }
 
-    /// Drops all packets from `from` to `to`: they go to a MAC address that no host has. The sender
-    /// gets no error.
+    /// Silently drops packets in one direction by sending them to an unassigned MAC address.
     pub(crate) fn block(&self, from: &str, to: &str) {
         let (own, to) = (self.namespace(from), self.address(to).to_string());
         let lost = [
@@ -161,8 +157,8 @@ impl Network {
         self.unblock(other, one);
     }
 
-    /// Drops `percent` percent of the packets of a host. Netem drops sent packets, and delays the
-    /// others by `delay_ms` milliseconds. `iptables` drops received packets.
+    /// Drops a percentage of a host's packets. netem drops outgoing packets and delays the rest by
+    /// `delay_ms`, whereas `iptables` drops incoming ones.
     pub(crate) fn degrade(&self, host: &str, loss_tool: LossTool, percent: u32, delay_ms: u32) {
         let own = self.namespace(host);
         let result = match loss_tool {
@@ -194,10 +190,10 @@ impl Drop for Network {
     }
 }
 
-// === support by this machine ===
+// === environment checks ===
 
-/// The reason why this process cannot create network namespaces, or run curl in them. `None` if it
-/// can. Also deletes the namespaces of earlier runs.
+/// Returns why the tests can't run here, if curl or network namespaces are unavailable. Also cleans
+/// up namespaces left by earlier runs.
 pub(crate) fn forbidden() -> Option<String> {
     sweep();
     if let Err(error) = Command::new("curl").arg("--version").output() {
@@ -207,7 +203,7 @@ pub(crate) fn forbidden() -> Option<String> {
     probe.err().map(|error| error.to_string())
 }
 
-/// The tool that can drop packets on this machine, preferably netem. `None` if no tool can.
+/// Returns an available packet loss tool, preferring netem.
 pub(crate) fn loss_tool() -> Option<LossTool> {
     let network = Network::new(&["a"]).ok()?;
     let own = network.namespace("a");
@@ -219,7 +215,7 @@ pub(crate) fn loss_tool() -> Option<LossTool> {
         .then_some(LossTool::Statistic)
 }
 
-/// Deletes the namespaces of test processes that have ended.
+/// Deletes namespaces left behind by test processes that have exited.
 fn sweep() {
     let listed =
         ip(&["netns", "list"]).map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
@@ -249,8 +245,8 @@ fn netem(namespace: &str, percent: u32, delay_ms: u32) -> io::Result<Output> {
     run(Command::new("tc").args(["-n", namespace]).args(netem))
 }
 
-/// Adds (`-A`) or deletes (`-D`) a rule that drops received packets. If the rule dropped sent
-/// packets, the sender would get an error.
+/// Adds (`-A`) or deletes (`-D`) a rule that drops incoming packets. Dropping outgoing packets
+/// instead would return an error to the sender.
 fn statistic(namespace: &str, verb: &str, percent: u32) -> io::Result<Output> {
     let probability = format!("{}", f64::from(percent) / 100.0);
     let rule = [

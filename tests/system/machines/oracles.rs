@@ -1,4 +1,4 @@
-//! Checks that the recorded events of a scenario violate no guarantee.
+//! Checks a scenario's recorded history against Trimtab's guarantees.
 
 mod requests;
 mod routes;
@@ -14,22 +14,22 @@ use trimtab_tests::history::{Model, ObservedRoute, Operation, RouteResponse, Rou
 use crate::actors::{SERVICE, route_text};
 use crate::record::Event;
 
-/// The maximum number of violations that the failure message shows for each guarantee.
+/// Maximum number of violations to print per guarantee.
 const REPORTED_MAX: usize = 5;
 
-/// The records of a scenario. All times are values of [`clock::now`](crate::clock::now), in
-/// microseconds.
+/// Everything recorded during a scenario. Timestamps are microseconds from
+/// [`clock::now`](crate::clock::now).
 #[derive(Debug)]
 pub(crate) struct History {
-    /// A time at which all instances are registered, and no script has started.
+    /// A time after all instances registered but before any script started.
     pub(crate) started_at: u64,
     /// The route at `started_at`.
     pub(crate) start: ObservedRoute,
-    /// The last read of the route. All replicas returned the same route.
+    /// The final route read, on which all replicas agreed.
     pub(crate) end: Operation,
-    /// Replicas that must answer reads and show changes without a long delay.
+    /// Replicas that must keep serving reads and delivering changes promptly.
     pub(crate) steady: Vec<u64>,
-    /// Replicas that must answer reads without a long delay, but can show changes late.
+    /// Replicas that must keep serving reads promptly, but may be stale.
     pub(crate) responsive: Vec<u64>,
     pub(crate) callers: BTreeMap<String, Vec<Event>>,
     pub(crate) scripts: BTreeMap<String, Vec<Event>>,
@@ -37,13 +37,13 @@ pub(crate) struct History {
     /// The output of `trimtab history` at the end.
     pub(crate) routes: Value,
     pub(crate) live_instances: Vec<String>,
-    /// The time of each kill, by instance id.
+    /// When each instance was killed.
     pub(crate) killed: BTreeMap<String, u64>,
-    /// The maximum time from the kill of an instance to its removal, in microseconds.
+    /// Time allowed for removing a killed instance, in microseconds.
     pub(crate) removal_timeout: u64,
 }
 
-/// The number of checked events of each kind.
+/// How many events of each kind were checked.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Counts {
     pub(crate) requests: usize,
@@ -56,21 +56,18 @@ pub(crate) struct Counts {
     pub(crate) reads: usize,
 }
 
-/// Descriptions of the violations, by the name of the guarantee.
+/// Violation descriptions, keyed by guarantee.
 #[derive(Debug, Default)]
 struct Violations(BTreeMap<&'static str, Vec<String>>);
 
-/// Checks all guarantees.
-///
-/// # Panics
-/// When the history violates a guarantee.
+/// Checks every guarantee, panicking if the history violates any.
 pub(crate) fn check(history: &History) -> Counts {
     let (violations, counts) = evaluate(history);
     assert!(violations.0.is_empty(), "{violations}");
     counts
 }
 
-/// The names of the guarantees that the history violates.
+/// Returns the names of the guarantees that the history violates.
 pub(crate) fn violated_guarantees(history: &History) -> Vec<&'static str> {
     evaluate(history).0.0.into_keys().collect()
 }
@@ -85,7 +82,7 @@ fn evaluate(history: &History) -> (Violations, Counts) {
     (violations, counts)
 }
 
-/// The route in a view, which is the output of `trimtab --output json resolve`.
+/// Extracts the route from the output of `trimtab --output json resolve`.
 pub(crate) fn route(view: &Value) -> Option<ObservedRoute> {
     Some(ObservedRoute {
         revision: view["route_revision"].as_u64()?,
@@ -98,7 +95,7 @@ fn weights(route: &Value) -> Option<String> {
     Some(route_text(&weights))
 }
 
-/// Checks that the operations of the scripts are linearizable.
+/// Checks that the scripts' operations are linearizable.
 fn order(history: &History, violations: &mut Violations, counts: &mut Counts) {
     let mut operations = Vec::new();
     for event in history.scripts.values().flatten() {
@@ -125,14 +122,14 @@ fn order(history: &History, violations: &mut Violations, counts: &mut Counts) {
         verdict => {
             let all: Vec<String> = operations.iter().map(|one| format!("{one:?}")).collect();
             violations.add(
-                "the order of route changes",
+                "route changes are linearizable",
                 format!("{verdict:?}:\n{}", all.join("\n")),
             );
         }
     }
 }
 
-// === impl Broken ===
+// === impl Violations ===
 
 impl Violations {
     fn add(&mut self, guarantee: &'static str, what: String) {
@@ -143,7 +140,7 @@ impl Violations {
 impl fmt::Display for Violations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (guarantee, cases) in &self.0 {
-            writeln!(f, "broken {} times: {guarantee}", cases.len())?;
+            writeln!(f, "violated {} times: {guarantee}", cases.len())?;
             for case in cases.iter().take(REPORTED_MAX) {
                 writeln!(f, "  {case}")?;
             }
@@ -156,7 +153,8 @@ impl fmt::Display for Counts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} calls, {} changes ({} unanswered, {} not done), {} route reads, {} confirmations, {} views, {} reads",
+            "{} requests, {} changes ({} indeterminate, {} failed), {} route reads, {} \
+             confirmations, {} views, {} reads",
             self.requests,
             self.changes,
             self.unanswered,

@@ -1,4 +1,4 @@
-//! A process of a scenario that reports events.
+//! Runs an actor subprocess and collects its events.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,8 +7,7 @@ use trimtab_tests::process;
 
 use crate::record::{Event, Record};
 
-/// A running process and its events. Dropping this value writes the events to a file in the
-/// directory of the log.
+/// A running actor. On drop, its events are saved alongside its log.
 #[derive(Debug)]
 pub(crate) struct Process {
     process: process::Process,
@@ -30,7 +29,7 @@ impl Process {
         }
     }
 
-    /// All events that the process has reported so far.
+    /// Returns the events reported so far.
     pub(crate) fn events(&self) -> Vec<Event> {
         self.record.events()
     }
@@ -40,14 +39,15 @@ impl Process {
         self.process.kill();
     }
 
-    /// Closes the stdin of the process, waits until the process ends, and returns all events.
+    /// Closes stdin, waits for the process to exit and returns all its events.
     ///
     /// # Panics
-    /// When the process does not end in time, or fails.
+    ///
+    /// Panics if the process fails or doesn't exit in time.
     pub(crate) fn finish(mut self) -> Vec<Event> {
         self.process.close_stdin();
         let status = self.process.wait();
-        assert!(status.success(), "the process ended with {status}");
+        assert!(status.success(), "the process exited with {status}");
         self.events()
     }
 }

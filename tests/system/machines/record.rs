@@ -1,4 +1,4 @@
-//! The events that the processes of a scenario report, each as one line of JSON.
+//! Events that actors report to the test process as JSON lines.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,27 +10,27 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use trimtab_tests::history::Operation;
 
-/// An event. All times are values of [`clock::now`](crate::clock::now), in microseconds.
+/// An actor's observation. Timestamps are microseconds from [`clock::now`](crate::clock::now).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub(crate) enum Event {
-    /// A call of a caller ended.
+    /// A caller's request completed.
     Call(Call),
-    /// A caller started to use this revision.
+    /// A caller started using this revision.
     Follows { at: u64, revision: u64 },
-    /// A deploy script sent a request. The operation has no answer if the result is unknown.
+    /// A deploy script sent a request. The response is `None` if its outcome is unknown.
     Requested(Operation),
-    /// A request of a deploy script failed and had no effect.
+    /// A deploy script's request failed without taking effect.
     NotDone {
         called: u64,
         returned: u64,
         reason: String,
     },
-    /// The registry reported to a deploy script that all callers use this revision.
+    /// The registry confirmed that all callers have acked this revision.
     Confirmed { at: u64, revision: u64 },
-    /// A replica sent a view of the service to a caller.
+    /// The reader's watch received a view from a replica.
     ObservedView(ObservedView),
-    /// A read from one replica ended.
+    /// A read from one replica completed.
     ReplicaRead(ReplicaRead),
 }
 
@@ -38,9 +38,9 @@ pub(crate) enum Event {
 pub(crate) struct Call {
     pub(crate) started_at: u64,
     pub(crate) ended: u64,
-    /// The revision that the caller used just before the call.
+    /// The caller's revision just before it sent the request.
     pub(crate) followed: u64,
-    /// The answer, or the error message.
+    /// The response or error message.
     pub(crate) response: Result<CallResponse, String>,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct Call {
 pub(crate) struct CallResponse {
     pub(crate) group: String,
     pub(crate) instance: String,
-    /// The revision of the view that the caller selected the instance from.
+    /// The revision from which the instance was picked.
     pub(crate) revision: u64,
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct ObservedView {
     pub(crate) replica: u64,
     pub(crate) revision: u64,
     pub(crate) weights: BTreeMap<String, u32>,
-    /// The status of each instance, by id.
+    /// Instance statuses, keyed by ID.
     pub(crate) instances: BTreeMap<String, String>,
 }
 
@@ -67,20 +67,21 @@ pub(crate) struct ReplicaRead {
     pub(crate) started_at: u64,
     pub(crate) ended: u64,
     pub(crate) replica: u64,
-    /// The revision of the view, or the error message.
+    /// The view's revision, or an error message.
     pub(crate) response: Result<u64, String>,
 }
 
-/// Sends events to the test process, over stdout. It does not use a file: a busy disk would delay
-/// this process, and this would look like a delay of the registry.
+/// Sends events to the test process over stdout. Writing to a file could block on a busy disk,
+/// which would be mistaken for registry latency.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Recorder;
 
 impl Recorder {
-    /// Sends an event without buffering, so that the event is not lost when this process is killed.
+    /// Sends an event and flushes it, so that it survives if this process is killed.
     ///
     /// # Panics
-    /// When the test process has closed the pipe. The checks need a history without gaps.
+    ///
+    /// Panics if the pipe is closed, because the checker needs a complete history.
     pub(crate) fn record(self, event: &Event) {
         let mut line = serde_json::to_vec(event).expect("an event can be written as JSON");
         line.push(b'\n');
@@ -97,8 +98,8 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Adds the event in a line. Ignores an invalid line: the last line of a killed process can be
-    /// incomplete.
+    /// Parses and adds an event. Ignores invalid JSON, since a killed process's last line may be
+    /// truncated.
     pub(crate) fn add(&self, line: &str) {
         if let Ok(event) = serde_json::from_str(line) {
             self.locked().push(event);

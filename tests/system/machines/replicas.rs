@@ -1,5 +1,4 @@
-//! The replicas: `trimtab serve` processes, each on its own host. Also runs `trimtab` commands
-//! against them.
+//! Runs a `trimtab serve` process on each replica host, and CLI commands against them.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -18,17 +17,15 @@ use crate::network::Network;
 /// The binary under test.
 pub(crate) const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
 
-/// The ports of every replica. The replicas can use the same ports because each has its own host.
+/// Each replica has its own host, so they all use the same ports.
 pub(crate) const PORT: u16 = 7070;
 const HTTP_PORT: u16 = 7090;
 
-/// The number of log entries between two snapshots. It is small, so that a replica receives a
-/// snapshot after an outage.
+/// Log entries between snapshots, low enough that a replica needs one to catch up after an outage.
 const SNAPSHOT_COUNT: &str = "50";
 
-/// Mounts a tmpfs over the data directory, then runs a command. Arguments: the size, the data
-/// directory, the command. Only this process sees the tmpfs, and the tmpfs disappears when the
-/// process ends.
+/// Mounts a tmpfs over the data directory and runs a command. Takes the size, directory and command
+/// as arguments. The mount is private to the process and disappears when it exits.
 const SMALL_DISK_SCRIPT: &str =
     r#"mkdir -p "$2" && mount -t tmpfs -o "size=$1" tmpfs "$2" && shift 2 && exec "$@""#;
 
@@ -36,18 +33,16 @@ const SMALL_DISK_SCRIPT: &str =
 #[derive(Debug)]
 pub(crate) struct Replicas {
     registry: Registry,
-    /// The size of the tmpfs for the data of each replica. `None`: the data is on the disk of this
-    /// machine.
+    /// Size of each replica's tmpfs, or `None` to use the real disk.
     disk: Option<&'static str>,
-    /// The value of `--mass-expiry-hold`: the delay of removals when many instances stop their
-    /// keepalives at once.
+    /// The value of `--mass-expiry-hold`.
     pub(crate) mass_expiry_hold: Duration,
     /// The host on which `trimtab` commands run.
     console: String,
     directory: PathBuf,
 }
 
-/// The name of the host of a replica.
+/// Returns a replica's hostname.
 pub(crate) fn host(id: u64) -> String {
     format!("r{id}")
 }
@@ -61,7 +56,7 @@ fn http_address(network: &Network, id: u64) -> String {
 }
 
 impl Replicas {
-    /// Creates replicas 1 to `count`, and does not start them.
+    /// Configures replicas 1 to `count` without starting them.
     pub(crate) fn new(network: &Network, count: u64, console: &str, directory: &Path) -> Self {
         let addresses = (1..=count).map(|id| address(network, id));
         let harness = Harness::at(addresses).default_election_timeout();
@@ -78,7 +73,7 @@ impl Replicas {
         self.registry.ids()
     }
 
-    /// The ids of all replicas except these.
+    /// Returns all replica IDs except `excluded`.
     pub(crate) fn others(&self, excluded: &[u64]) -> Vec<u64> {
         self.registry.others(excluded)
     }
@@ -92,18 +87,18 @@ impl Replicas {
         ids.map(|id| (id, self.address(id))).collect()
     }
 
-    /// The addresses of all replicas, as `--endpoints` takes them.
+    /// Returns all replica addresses, formatted for `--endpoints`.
     pub(crate) fn endpoints(&self) -> String {
         self.registry.endpoints()
     }
 
-    /// Gives a tmpfs of this size to each replica that starts later. The data is lost when the
-    /// replica ends. `size` has the format of `mount -o size`.
+    /// Puts the data for subsequently started replicas on a tmpfs, so it's lost when they exit.
+    /// `size` uses the `mount -o size` format.
     pub(crate) fn on_small_disks(&mut self, size: &'static str) {
         self.disk = Some(size);
     }
 
-    /// Starts a replica with the data in its directory.
+    /// Starts a replica, keeping any existing data.
     pub(crate) fn start(&mut self, network: &Network, id: u64) {
         let mut command = match self.disk {
             None => network.command(&host(id), TRIMTAB),
@@ -122,26 +117,26 @@ impl Replicas {
         self.registry.launch_with(id, command, &flags);
     }
 
-    /// Starts a new replica. It is not a member until `trimtab cluster add` adds it.
+    /// Starts a new replica, which waits to be added with `trimtab cluster add`.
     pub(crate) fn join(&mut self, network: &Network, id: u64) {
         self.registry.add(id, address(network, id));
         self.start(network, id);
     }
 
-    /// Waits until a replica that was removed from the cluster ends, then drops it from this list.
+    /// Waits for a removed replica to exit, then stops tracking it.
     pub(crate) fn wait_for_exit(&mut self, id: u64) {
         self.registry.wait(id);
         self.registry.forget(id);
     }
 
-    /// The path at which the test process sees the data directory of a running replica.
+    /// Returns a path to a running replica's data directory from outside its mount namespace.
     pub(crate) fn data_dir(&self, id: u64) -> PathBuf {
         let inside = self.registry.data_dir(id);
         let root = format!("/proc/{}/root", self.registry.process(id).id());
         Path::new(&root).join(inside.strip_prefix("/").expect("an absolute path"))
     }
 
-    /// The HTTP status with which a replica responds to a probe.
+    /// Sends an HTTP probe to a replica and returns the status code.
     pub(crate) fn probe(&self, network: &Network, id: u64, path: &str) -> String {
         let mut curl = network.command(&self.console, "curl");
         curl.args([
@@ -162,7 +157,7 @@ impl Replicas {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// The number of lines with `message` in the log of a replica.
+    /// Counts the lines in a replica's log that contain `message`.
     pub(crate) fn count_log_lines(&self, id: u64, message: &str) -> usize {
         let log = self.registry.log(id);
         log.lines().filter(|line| line.contains(message)).count()
@@ -176,13 +171,12 @@ impl Replicas {
         self.registry.process(id).signal(signal);
     }
 
-    /// # Panics
-    /// When a replica has ended, unless [`Replicas::kill`] ended it.
+    /// Asserts that no replica has exited, other than through [`Replicas::kill`].
     pub(crate) fn assert_running(&mut self) {
         for (id, process) in self.registry.processes() {
             let ended = process.status();
             let logs = self.directory.display();
-            assert_eq!(ended, None, "replica {id} ended, see {logs}");
+            assert_eq!(ended, None, "replica {id} exited, see {logs}");
         }
     }
 
@@ -191,12 +185,12 @@ impl Replicas {
         for (id, process) in self.registry.processes() {
             process.close_stdin();
             let status = process.wait();
-            assert!(status.success(), "replica {id} ended with {status}");
+            assert!(status.success(), "replica {id} exited with {status}");
         }
     }
 
-    /// Runs a `trimtab` command on the console, with the replicas `of` as endpoints. Returns the
-    /// JSON output. If the command fails without output, returns its stderr.
+    /// Runs a `trimtab` command from the console host against the given replicas. Returns its JSON
+    /// output, or its stderr if it fails without producing any.
     pub(crate) fn run_command(
         &self,
         network: &Network,
@@ -224,14 +218,13 @@ impl Replicas {
         serde_json::from_slice(&output.stdout).map_err(|error| format!("{error}; {message}"))
     }
 
-    /// The cluster status from one replica. `None` if the command fails.
+    /// Returns the cluster status from one replica, or `None` if the command fails.
     pub(crate) fn status(&self, network: &Network, of: u64) -> Option<Value> {
         self.run_command(network, &[of], &["cluster", "status"])
             .ok()
     }
 
-    /// Waits until one of these replicas reports a leader that is also one of them. Returns the id
-    /// of the leader.
+    /// Waits for the given replicas to elect a leader among themselves, and returns its ID.
     pub(crate) fn leader(&self, network: &Network, of: &[u64]) -> u64 {
         let request = || {
             let output = of.iter().filter_map(|id| self.status(network, *id));
@@ -242,7 +235,7 @@ impl Replicas {
         wait_until(&format!("a leader among {of:?}"), request)
     }
 
-    /// The view of the service from one replica. `None` if the command fails.
+    /// Returns the service's view from one replica, or `None` if the command fails.
     pub(crate) fn view(&self, network: &Network, of: u64) -> Option<Value> {
         let mut view = self
             .run_command(network, &[of], &["resolve", SERVICE])
@@ -251,10 +244,8 @@ impl Replicas {
         Some(view)
     }
 
-    /// Waits until all replicas have the same applied index and the same view. Returns the view.
-    ///
-    /// # Panics
-    /// When they do not agree in time.
+    /// Waits until all replicas have the same applied index and view, and returns the view. Panics
+    /// on timeout.
     pub(crate) fn wait_for_agreement(&self, network: &Network) -> Value {
         let ids = self.ids();
         wait_until("the replicas to agree", || {
@@ -272,7 +263,7 @@ impl Replicas {
         })
     }
 
-    /// Waits until a replica has applied what the others have applied now.
+    /// Waits for a replica to reach the others' current applied index.
     pub(crate) fn caught_up(&self, network: &Network, id: u64) {
         let others = self.others(&[id]);
         let newest = wait_until("the other replicas to answer", || {
@@ -286,7 +277,7 @@ impl Replicas {
         });
     }
 
-    /// The applied index of a replica, from its own status.
+    /// Returns a replica's self-reported applied index.
     fn applied(&self, network: &Network, id: u64) -> Option<u64> {
         let status = self.status(network, id)?;
         let own = status["replicas"]

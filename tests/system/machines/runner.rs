@@ -1,4 +1,4 @@
-//! Runs the scenarios, and prints the measurements of each.
+//! Runs the scenarios and prints their measurements.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -8,7 +8,7 @@ use libtest_mimic::{Arguments, Failed, Trial};
 use crate::scenarios::{ALL, Scenario};
 use crate::{checker_self_test, network, stalls};
 
-/// The default number of scenarios that run at the same time.
+/// Default number of scenarios to run in parallel.
 const CONCURRENCY: usize = 2;
 
 pub(crate) fn run() -> ExitCode {
@@ -17,7 +17,7 @@ pub(crate) fn run() -> ExitCode {
     let trial = |scenario: &'static Scenario| Trial::test(scenario.name, || run_scenario(scenario));
     let mut trials: Vec<Trial> = ALL.iter().map(trial).collect();
     trials.push(Trial::test("checks_find_planted_violations", || {
-        checker_self_test::show();
+        checker_self_test::run();
         Ok(())
     }));
     stalls::watch();

@@ -14,12 +14,11 @@ mod zone_partition;
 
 use std::path::Path;
 
-/// A scenario and its name.
 #[derive(Debug)]
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
-    /// Runs the scenario, with its logs and records in this directory. Panics when the scenario
-    /// fails. Returns a summary of the measurements and the checked events.
+    /// Runs the scenario, saving logs and events in the given directory. Returns a summary, or
+    /// panics on failure.
     pub(crate) run: fn(&Path) -> String,
 }
 

@@ -1,5 +1,5 @@
-//! Detects stalls of this machine: the virtual machine is paused, or the machine is too busy to run
-//! this process.
+//! Detects when the whole machine stalls (from a VM pause or CPU starvation), so that timing checks
+//! can discount those periods.
 
 use std::time::Duration;
 
@@ -7,15 +7,15 @@ use parking_lot::Mutex;
 
 use crate::clock::{self, micros};
 
-/// The time between two wake-ups of the thread that detects stalls.
+/// How often the detector thread wakes up.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// If the time between two wake-ups is longer than this, it counts as a stall.
+/// Gap between wakeups above which the machine is considered stalled.
 const STALL_THRESHOLD: Duration = Duration::from_millis(500);
 
 static STALLS: Mutex<Vec<(u64, u64)>> = Mutex::new(Vec::new());
 
-/// Starts a thread that records stalls until the process ends.
+/// Starts a background thread that records stalls.
 pub(crate) fn watch() {
     std::thread::spawn(|| {
         let mut last = clock::now();
@@ -31,7 +31,7 @@ pub(crate) fn watch() {
     });
 }
 
-/// The total duration of the stalls between two times, in microseconds.
+/// Returns the total time stalled between two timestamps, in microseconds.
 pub(crate) fn within(from: u64, to: u64) -> u64 {
     let stalls = STALLS.lock();
     let overlaps = stalls

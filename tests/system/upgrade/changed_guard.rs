@@ -1,4 +1,4 @@
-//! An upgrade to a release that changed a guard without a version gate.
+//! Tests upgrading to a release that changes a guard without a version gate.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ pub(crate) async fn check(current: &Path, next: &Path) {
         registrations.push(registered.expect("registered"));
     }
 
-    // The next release would accept the second switch, if it replayed it.
+    // The second switch is rejected now, but the next release would accept it on log replay.
     let acknowledged = switch(&replicas, 1, "v2").await.expect("accepted");
     let rejected = switch(&replicas, 1, "small").await;
     assert!(matches!(rejected, Err(Error::NotReady(_))), "{rejected:?}");
@@ -32,7 +32,7 @@ pub(crate) async fn check(current: &Path, next: &Path) {
     assert_route_revision(&replicas, acknowledged).await;
     assert!(!has_alarm(&replicas.status("any status", |_| true).await));
 
-    // With both releases running, they disagree about that switch.
+    // In a mixed-version cluster, replicas disagree about the same switch and their state diverges.
     for id in [1, 2] {
         replicas.restart(id, current).await;
     }
@@ -43,7 +43,7 @@ pub(crate) async fn check(current: &Path, next: &Path) {
     let status = replicas.status("the alarm", has_alarm).await;
     assert!(status.has_quorum);
 
-    // The documented recovery.
+    // Follow the documented recovery procedure.
     replicas.lead(1).await;
     replicas.rebuild(3, current).await;
     replicas

@@ -1,4 +1,4 @@
-//! The load during the upgrade: instances, callers, an operator, and readers.
+//! Background load for the upgrade test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,35 +19,33 @@ use trimtab_tests::traffic::Traffic;
 
 use crate::replicas::{IDS, Replicas};
 
-/// A service whose instances answer calls. The load shifts its weights.
+/// A service that receives traffic while its weights keep shifting.
 const CALLED: &str = "catalog";
-/// A service whose instances only register. The load adds instances all the time.
+/// A service that keeps gaining instances but receives no traffic.
 const GROWING: &str = "jobs";
-/// A service with a READY group v1 and a STARTING group v2. The load does not change it.
+/// A service that the load leaves alone, with v1 ready and v2 starting.
 pub(crate) const IDLE: &str = "cart";
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 const READ_INTERVAL: Duration = Duration::from_millis(50);
-/// The TTL of the leases. After two thirds of this time without a keepalive, an instance is
-/// SUSPECT.
+/// Lease TTL. An instance becomes suspect after two thirds of it pass without a keepalive.
 const TTL: Duration = Duration::from_secs(6);
 
-/// Instances, callers, an operator, and a reader of each replica.
+/// Instances, callers, an operator and one reader per replica.
 pub(crate) struct Load {
     _instances: Vec<(Instance, Registration)>,
     _idle: [Registration; 2],
     balancer: Balancer,
     traffic: Traffic,
-    /// The lock is held during each write.
+    /// Locked during each write, so holding the lock pauses the writer.
     written: Arc<Mutex<AckedWrites>>,
     stop: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
 }
 
-/// The acknowledged writes.
 #[derive(Default)]
 struct AckedWrites {
-    /// The revisions of shifts.
+    /// Each shift's revision.
     shifts: BTreeSet<u64>,
     registrations: Vec<Registration>,
 }
@@ -93,8 +91,8 @@ impl Load {
         }
     }
 
-    /// Checks that calls and writes continue, and that no acknowledged write is lost. Also checks
-    /// that all replicas have the same state, and that the callers use the newest view.
+    /// Checks that traffic and writes are progressing, no acknowledged write was lost, the
+    /// replicas' state is identical and callers have the latest view.
     pub(crate) async fn check(&self, replicas: &Replicas) {
         let shifts = self.written.lock().await.shifts.len();
         let more = async || self.written.lock().await.shifts.len();
@@ -139,7 +137,7 @@ impl Load {
         .await;
     }
 
-    /// Stops the load, and checks that no call, write or read has failed.
+    /// Stops the load and checks that no request, write or read check failed.
     pub(crate) async fn end(self) {
         self.stop.cancel();
         for task in self.tasks {
@@ -149,7 +147,7 @@ impl Load {
     }
 }
 
-/// Shifts weights and registers instances in turn, until `stop`.
+/// Alternates between shifting weights and registering instances until `stop` is canceled.
 async fn write(
     operator: AdminClient,
     client: Client,
@@ -186,13 +184,12 @@ async fn write(
     }
 }
 
-/// Reads the views of one replica. Checks that the revision never decreases, and that no instance
-/// disappears.
+/// Polls one replica, checking that revisions never decrease and instances never disappear.
 async fn read(operator: AdminClient, id: u64, stop: CancellationToken) {
     let mut last: BTreeMap<&str, (u64, BTreeSet<String>)> = BTreeMap::new();
     while !stop.is_cancelled() {
         for service in [CALLED, GROWING] {
-            // A replica does not answer while it starts.
+            // Reads fail while the replica is restarting.
             let Ok(view) = operator.resolve(service, false).await else {
                 continue;
             };
@@ -204,7 +201,7 @@ async fn read(operator: AdminClient, id: u64, stop: CancellationToken) {
             let (revision, earlier) = last.entry(service).or_default();
             assert!(
                 view.revision >= *revision,
-                "replica {id} went back: {service}"
+                "{service} revision decreased on replica {id}"
             );
             let lost: Vec<_> = earlier.difference(&instances).collect();
             assert!(lost.is_empty(), "replica {id} removed {lost:?}");

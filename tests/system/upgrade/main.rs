@@ -1,9 +1,9 @@
-//! The replicas are upgraded one by one to the next release, and downgraded again, under load.
+//! Tests rolling upgrades and downgrades under load.
 
 #![allow(
     clippy::expect_used,
     clippy::panic,
-    reason = "a test fails by panicking, and so does what sets it up"
+    reason = "tests and their fixtures fail by panicking"
 )]
 
 mod changed_guard;
@@ -23,11 +23,11 @@ use replicas::{IDS, Replicas};
 
 const CURRENT: &str = env!("CARGO_BIN_EXE_trimtab");
 
-/// The value of the new field in the changes that use it.
+/// Value for the next release's new `ticket` field.
 const TICKET: &str = "OPS-7";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
+async fn rolling_upgrade_and_downgrade_under_load() {
     let next = next_release::build();
     let (current, next) = (Path::new(CURRENT), next.as_path());
     changed_guard::check(current, next).await;
@@ -36,7 +36,7 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
     let load = Load::start(&replicas).await;
     load.check(&replicas).await;
 
-    // Upgrade two of three replicas. Then a replica of each release becomes the leader.
+    // Upgrade two of the three replicas, then test with a leader on each version.
     for id in [1, 2] {
         replicas.restart(id, next).await;
         load.check(&replicas).await;
@@ -50,7 +50,7 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
     let early = replicas.operator().finalize_upgrade().await;
     assert!(matches!(early, Err(Error::Rejected(_))), "{early:?}");
 
-    // Downgrade one replica, then the other one.
+    // Downgrade both replicas, one at a time.
     for id in [2, 1] {
         replicas.restart(id, current).await;
         load.check(&replicas).await;
@@ -86,7 +86,7 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
     load.check(&replicas).await;
     check_tickets(&replicas).await;
 
-    // Each replica starts from a snapshot that has the new field.
+    // Restart each replica from a snapshot that contains the new field.
     let is_in_snapshots = |status: &StatusResponse| {
         let mut snapshots = status.replicas.iter().map(|replica| replica.snapshot_index);
         snapshots.all(|index| index >= newest)
@@ -100,11 +100,11 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
     load.check(&replicas).await;
     check_tickets(&replicas).await;
 
-    // Now a downgrade is not possible. A failed attempt does not disturb the cluster.
+    // Downgrades must fail after finalizing, without disrupting the cluster.
     replicas.stop(3);
     let output = replicas.start_expecting_rejection(3, current);
     assert!(
-        output.contains("run the release that the other replicas run"),
+        output.contains("run the same release as the other replicas"),
         "{output}"
     );
     replicas.start_stopped(3, next).await;
@@ -117,8 +117,8 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
     load.end().await;
 }
 
-/// Checks that these replicas refuse the new command and the new field, also in a dry run. The
-/// error must name a solution.
+/// Checks that the replicas reject the new command and field, even in a dry run, with an error that
+/// explains what to do.
 async fn check_gated(replicas: &Replicas, ids: &[u64]) {
     for id in ids {
         for dry_run in [true, false] {
@@ -126,14 +126,15 @@ async fn check_gated(replicas: &Replicas, ids: &[u64]) {
             let field = use_field(replicas, *id, dry_run).await;
             for rejected in [command, field] {
                 let reason = rejected.expect_err("unsupported by replica 3").to_string();
-                let expected = "needs cluster version 2, and the cluster has version 1: run the same release on all";
+                let expected = "requires cluster version 2, but the cluster is at version 1; upgrade all \
+                     replicas";
                 assert!(reason.contains(expected), "{reason}");
             }
         }
     }
 }
 
-/// Checks that the history of each replica contains all changes with the ticket.
+/// Checks that every replica's history contains all the ticketed changes.
 async fn check_tickets(replicas: &Replicas) {
     for id in IDS {
         let history = replicas.operator_for(id).history(load::IDLE, None).await;
@@ -143,8 +144,8 @@ async fn check_tickets(replicas: &Replicas) {
     }
 }
 
-/// Sends a change that needs the new command to a replica of the next release. The change gives
-/// weight to a group that is not ready, without `force`.
+/// Exercises the new command on an upgraded replica. Only `ForceShift` can give weight to an
+/// unready group without the `force` option.
 async fn use_command(replicas: &Replicas, id: u64, dry_run: bool) -> Result<u64, Error> {
     let options = ChangeOptions {
         reason: "force".to_owned(),
@@ -154,7 +155,7 @@ async fn use_command(replicas: &Replicas, id: u64, dry_run: bool) -> Result<u64,
     shift(replicas, id, 100 * id as u32, &options).await
 }
 
-/// Sends a change that needs the new field to a replica of the next release.
+/// Exercises the new field on an upgraded replica.
 async fn use_field(replicas: &Replicas, id: u64, dry_run: bool) -> Result<u64, Error> {
     let options = ChangeOptions {
         reason: format!("ticket {TICKET}"),

@@ -1,28 +1,28 @@
-//! Builds the next release of Trimtab: this source tree with one more field and one more command.
+//! Builds a simulated next release by patching a copy of the source tree:
 //!
-//! - `Change` gets a `ticket`, which the history stores. A shift has one if its reason is
-//!   `ticket NAME`.
-//! - `Command::ForceShift` is a shift that no safety check refuses. A shift with the reason `force`
-//!   becomes one.
-//! - The capacity guard tolerates 10% less capacity. This deliberately lacks a version gate.
+//! - `Change` gains a `ticket` field, which is stored in the history. A shift sets it by giving
+//!   `ticket NAME` as its reason.
+//! - `Command::ForceShift` is a new command that bypasses guards. It's used for any shift whose
+//!   reason is `force`.
+//! - The capacity guard tolerates 10% less capacity, deliberately without a version gate.
 //!
-//! The copy uses the target directory of this workspace. Only the changed packages have another
-//! version, so cargo compiles only these.
+//! The copy shares this workspace's target directory. Only the patched packages get a new version,
+//! so Cargo can reuse the existing build of their dependencies.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
-/// The name of the new binary. It is in the same directory as `trimtab`.
+/// Name of the new binary, which is built alongside `trimtab`.
 const BINARY: &str = "trimtab-next";
 
-/// The version of the changed packages.
+/// Version given to the patched packages.
 pub(crate) const VERSION: &str = "99.0.0";
 
-/// The changes of the source: the file, the current text, and the new text.
+/// Source patches, as (file, old text, new text).
 const CHANGES: &[(&str, &str, &str)] = &[
-    // The version of the cluster.
+    // Bump the cluster version.
     (
         "server/registry/src/model/state/cluster_version.rs",
         "SUPPORTED: u32 = 1;",
@@ -41,13 +41,13 @@ const CHANGES: &[(&str, &str, &str)] = &[
         }
 ",
     ),
-    // The command.
+    // Add the command.
     (
         "server/registry/src/model/command.rs",
         "    SetClusterVersion(u32),
 ",
         "    SetClusterVersion(u32),
-    /// A shift that no safety check refuses.
+    /// A shift that bypasses guards.
     ForceShift(Shift),
 ",
     ),
@@ -88,7 +88,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
         },
         dry_run",
     ),
-    // The field, in the command.
+    // Add the field to `Change`.
     (
         "server/registry/src/model/command.rs",
         "    pub retry: bool,
@@ -114,7 +114,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
         ticket: options.reason.strip_prefix(\"ticket \").unwrap_or_default().to_owned(),
 ",
     ),
-    // The field, in the history.
+    // Store the field in the history.
     (
         "server/registry/src/model/history.rs",
         "    pub request_id: RequestId,
@@ -145,13 +145,13 @@ const CHANGES: &[(&str, &str, &str)] = &[
         "change.subject.clone().unwrap_or_default()",
         "change.subject.clone().unwrap_or_else(|| change.ticket.clone())",
     ),
-    // The guard.
+    // Relax the capacity guard.
     (
         "server/registry/src/guards/capacity.rs",
         "(tally.ready_capacity < needed)",
         "(tally.ready_capacity < needed * 9 / 10)",
     ),
-    // The program.
+    // Rename the binary.
     ("cli/Cargo.toml", "default-run = \"trimtab\"\n", ""),
     (
         "cli/Cargo.toml",
@@ -162,18 +162,18 @@ name = \"trimtab-next\"",
     ),
 ];
 
-/// The packages that are compiled again.
+/// The packages to rebuild, with their manifests.
 const PACKAGES: &[(&str, &str)] = &[
     ("trimtab-registry", "server/registry/Cargo.toml"),
     ("trimtab-server", "server/Cargo.toml"),
     ("trimtab", "cli/Cargo.toml"),
 ];
 
-/// The path and the content of an empty test. Cargo enables the features of dev-dependencies only
-/// if it builds a test. Without these features, it would compile most dependencies again.
+/// Path and contents of a dummy test. Cargo only enables dev-dependency features when building a
+/// test, and a different feature set would force most dependencies to be recompiled.
 const EMPTY_TEST: (&str, &str) = ("proto/tests/empty.rs", "//! Empty.\n");
 
-/// Builds the next release, and returns the path of the binary.
+/// Builds the next release and returns the path to its binary.
 pub(crate) fn build() -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let root = root.parent().expect("the workspace");
@@ -224,13 +224,12 @@ pub(crate) fn build() -> PathBuf {
     let output = String::from_utf8_lossy(&built.stderr);
     assert!(
         built.status.success(),
-        "the next release does not compile. Correct the changes in next_release.rs:\n{output}"
+        "failed to build the next release; update the patches in next_release.rs:\n{output}"
     );
     directory.join(BINARY)
 }
 
-/// Copies the source tree. Files and directories keep their modification times, because cargo uses
-/// these to decide what to compile.
+/// Copies the source tree, preserving modification times to avoid unnecessary rebuilds.
 fn copy_sources(root: &Path, copy: &Path) {
     let _absent = fs::remove_dir_all(copy);
     fs::create_dir_all(copy).expect("created");
@@ -246,14 +245,13 @@ fn replace(path: &Path, old: &str, new: &str, changed: SystemTime) {
     let text = fs::read_to_string(path).expect("readable");
     assert!(
         text.contains(old),
-        "{} has no {old:?} any more. Correct the changes in next_release.rs",
+        "{} no longer contains {old:?}; update the patches in next_release.rs",
         path.display()
     );
     write(path, &text.replace(old, new), changed.max(modified(path)));
 }
 
-/// Writes a file, and sets its modification time to `at`. With the current time, each test run
-/// would compile it again.
+/// Writes a file with `at` as its modification time, so that Cargo doesn't rebuild it on every run.
 fn write(path: &Path, text: &str, at: SystemTime) {
     fs::write(path, text).expect("written");
     let file = File::options().append(true).open(path).expect("opened");

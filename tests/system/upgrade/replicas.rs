@@ -1,4 +1,4 @@
-//! Three replicas as separate processes. Each one runs the current release or the next release.
+//! Three replica processes, each running either the current or the next release.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,11 +18,10 @@ use trimtab_tests::registry::Registry;
 
 pub(crate) const IDS: [u64; 3] = [1, 2, 3];
 
-/// The number of log entries per snapshot. It is low, so that replicas start from snapshots and
-/// send snapshots.
+/// Set low so that replicas exercise both loading and transferring snapshots.
 const ENTRIES_PER_SNAPSHOT: &str = "100";
 
-/// The deadline of a request to one replica. It is longer than an election.
+/// Timeout for requests to a single replica, long enough to outlast an election.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 pub(crate) struct Replicas {
@@ -30,14 +29,14 @@ pub(crate) struct Replicas {
 }
 
 impl Replicas {
-    /// Starts all replicas with the same program.
+    /// Starts all replicas with the same binary.
     pub(crate) async fn start(binary: &Path) -> Self {
         let harness = Harness::replicas(3).flags(&["--snapshot-count", ENTRIES_PER_SNAPSHOT]);
         let registry = block_in_place(|| harness.spawn(binary));
         Self { registry }
     }
 
-    /// Stops a replica, and starts it with `binary`, which can be another release.
+    /// Restarts a replica with `binary`, which may be a different release.
     pub(crate) async fn restart(&mut self, id: u64, binary: &Path) {
         self.stop(id);
         self.start_stopped(id, binary).await;
@@ -55,7 +54,6 @@ impl Replicas {
             .expect("readmitted");
     }
 
-    /// Starts a stopped replica.
     pub(crate) async fn start_stopped(&mut self, id: u64, binary: &Path) {
         self.serve(id, binary);
         block_in_place(|| self.registry.wait_until_ready(&[id]));
@@ -67,8 +65,7 @@ impl Replicas {
         assert_eq!(code, Some(0), "replica {id}");
     }
 
-    /// Starts a stopped replica with a program that must refuse its data. Returns the log of the
-    /// replica.
+    /// Starts a stopped replica with a binary that should reject its data, and returns the log.
     pub(crate) fn start_expecting_rejection(&mut self, id: u64, binary: &Path) -> String {
         self.serve(id, binary);
         let status = block_in_place(|| self.registry.wait(id));
@@ -77,7 +74,7 @@ impl Replicas {
         output
     }
 
-    /// Starts a new replica that the cluster must refuse as a member. Returns the error.
+    /// Starts a new replica that the cluster should refuse to add, and returns the error.
     pub(crate) async fn join_expecting_rejection(&mut self, id: u64, binary: &Path) -> String {
         self.registry.add(id, unused_address());
         let own = self.registry.address(id);
@@ -89,10 +86,10 @@ impl Replicas {
                 .await
                 .map_err(|error| error.to_string())
         };
-        // The new replica may not listen yet.
+        // Retry until the new replica is listening.
         let is_answered = |added: &Result<_, String>| match added {
             Ok(_) => true,
-            Err(error) => !error.contains("no replica answers at"),
+            Err(error) => !error.contains("failed to reach a replica at"),
         };
         let rejected = eventually("the answer to a new replica", add, is_answered).await;
         self.registry.forget(id);
@@ -103,7 +100,7 @@ impl Replicas {
         self.registry.launch_with(id, command(binary), &[]);
     }
 
-    /// The addresses of the three replicas, in the format of `--endpoints`.
+    /// Returns the three replicas' addresses, formatted for `--endpoints`.
     pub(crate) fn endpoints(&self) -> String {
         self.registry.endpoints_for(&IDS)
     }
@@ -119,7 +116,7 @@ impl Replicas {
         AdminClient::new(address.expect("a valid address")).with_timeout(DEADLINE)
     }
 
-    /// Waits until the status of the cluster satisfies the condition, and returns the status.
+    /// Waits until the cluster status satisfies `is_done`, and returns it.
     pub(crate) async fn status(
         &self,
         what: &str,
@@ -132,7 +129,7 @@ impl Replicas {
         status.expect("it satisfies the condition")
     }
 
-    /// Makes a replica the leader.
+    /// Transfers leadership to a replica.
     pub(crate) async fn lead(&self, id: u64) {
         let operator = self.operator();
         let transfer = async || {
@@ -144,8 +141,7 @@ impl Replicas {
         assert_eq!(led, Ok(id));
     }
 
-    /// Checks that the replicas have the same state, byte for byte. The caller must prevent writes
-    /// during the check.
+    /// Checks that the replicas' state is byte-for-byte identical. Writes must be paused.
     pub(crate) async fn check_equal(&self) {
         let checksums = async || {
             let mut checksums = Vec::new();
@@ -165,7 +161,7 @@ impl Replicas {
     }
 }
 
-/// Downloads the encoded state of a replica. It contains the index of the last applied log entry.
+/// Downloads a replica's encoded state, which includes its last applied index.
 async fn download(operator: &AdminClient) -> Result<Bytes, Error> {
     let mut download = operator.save_snapshot(false).await?;
     let mut file = BytesMut::new();

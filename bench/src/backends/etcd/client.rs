@@ -181,9 +181,7 @@ impl Client for EtcdClient {
         let client = WatchClient::new(self.channels.get(connection));
         let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
         let responses = client.watch(ReceiverStream::new(receiver)).await;
-        let mut responses = responses
-            .map_err(Error::call("open a watch"))?
-            .into_inner();
+        let mut responses = responses.map_err(Error::call("open a watch"))?.into_inner();
         let created = responses.message().await;
         match created.map_err(Error::call("open a watch"))? {
             Some(created) if created.created => Ok(Box::new(EtcdWatcher {
@@ -207,7 +205,9 @@ impl EtcdKeepalives {
         match response.map_err(Error::call("read a keepalive response"))? {
             Some(response) if response.ttl > 0 => Ok(()),
             Some(response) => Err(Error::Other(format!("lease {:x} was lost", response.id))),
-            None => Err(Error::Other("keepalive stream closed unexpectedly".to_owned())),
+            None => Err(Error::Other(
+                "keepalive stream closed unexpectedly".to_owned(),
+            )),
         }
     }
 }
@@ -241,7 +241,8 @@ impl Watcher for EtcdWatcher {
         loop {
             let response = self.responses.message().await;
             let response = response.map_err(Error::call("read a watch update"))?;
-            let response = response.ok_or_else(|| Error::Other("watch stream closed unexpectedly".to_owned()))?;
+            let response = response
+                .ok_or_else(|| Error::Other("watch stream closed unexpectedly".to_owned()))?;
             let keys = response.events.iter().filter_map(|event| event.kv.as_ref());
             if let Some(revision) = keys.map(|key| key.mod_revision).max() {
                 return Ok(revision.cast_unsigned());

@@ -85,7 +85,9 @@ fn check_all_registered(response: &RegisterBatchResponse) -> Result<()> {
     if results.all(|result| is_registered(&result.result)) {
         Ok(())
     } else {
-        Err(Error::Other("an instance in the batch was rejected".to_owned()))
+        Err(Error::Other(
+            "an instance in the batch was rejected".to_owned(),
+        ))
     }
 }
 
@@ -140,7 +142,9 @@ impl Client for TrimtabClient {
             ..DeregisterRequest::default()
         };
         let response = self.registration(connection).deregister(request).await;
-        response.map(drop).map_err(Error::call("deregister an instance"))
+        response
+            .map(drop)
+            .map_err(Error::call("deregister an instance"))
     }
 
     async fn lookup(&self, connection: usize, service: &str) -> Result<LookupResponse> {
@@ -149,12 +153,16 @@ impl Client for TrimtabClient {
             ..ResolveRequest::default()
         };
         let response = self.discovery(connection).resolve(request).await;
-        let response = response.map_err(Error::call("look up a service"))?.into_inner();
+        let response = response
+            .map_err(Error::call("look up a service"))?
+            .into_inner();
         match response.result {
             Some(resolve_response::Result::View(update)) => {
                 Ok(LookupResponse::EncodedView(update.view))
             }
-            _ => Err(Error::Other(format!("lookup of {service} returned no view"))),
+            _ => Err(Error::Other(format!(
+                "lookup of {service} returned no view"
+            ))),
         }
     }
 
@@ -224,16 +232,14 @@ impl Client for TrimtabClient {
         };
         let acks = RoutingClient::new(self.channels.get(0)).acks(request).await;
         let mut acks = acks.map_err(Error::call("wait for acks"))?.into_inner();
-        while let Some(response) = acks
-            .message()
-            .await
-            .map_err(Error::call("wait for acks"))?
-        {
+        while let Some(response) = acks.message().await.map_err(Error::call("wait for acks"))? {
             if response.complete {
                 return Ok(());
             }
         }
-        Err(Error::Other("ack stream closed before all callers acked".to_owned()))
+        Err(Error::Other(
+            "ack stream closed before all callers acked".to_owned(),
+        ))
     }
 }
 
@@ -255,7 +261,11 @@ impl KeepaliveStream for TrimtabKeepalives {
             match response.map_err(Error::call("read a keepalive response"))? {
                 Some(response) if response.lost.is_empty() => {}
                 Some(_) => return Err(Error::Other("a lease was lost".to_owned())),
-                None => return Err(Error::Other("keepalive stream closed unexpectedly".to_owned())),
+                None => {
+                    return Err(Error::Other(
+                        "keepalive stream closed unexpectedly".to_owned(),
+                    ));
+                }
             }
         }
         Ok(())

@@ -80,9 +80,7 @@ pub(super) async fn open(
     let mut watcher = TrimtabWatcher {
         service: service.to_owned(),
         requests,
-        responses: responses
-            .map_err(Error::call("open a watch"))?
-            .into_inner(),
+        responses: responses.map_err(Error::call("open a watch"))?.into_inner(),
         unacked: None,
         ack_at: Box::pin(sleep(Duration::ZERO)),
     };
@@ -118,7 +116,8 @@ impl Watcher for TrimtabWatcher {
                 }
             };
             let response = response.map_err(Error::call("read a watch update"))?;
-            let response = response.ok_or_else(|| Error::Other("watch stream closed unexpectedly".to_owned()))?;
+            let response = response
+                .ok_or_else(|| Error::Other("watch stream closed unexpectedly".to_owned()))?;
             if let Some(update) = response.view {
                 break (update.revision, 0);
             } else if let Some(delta) = response.delta {

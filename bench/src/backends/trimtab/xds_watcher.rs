@@ -81,7 +81,8 @@ impl XdsWatcher {
         loop {
             let response = self.responses.message().await;
             let response = response.map_err(Error::call("read an xDS response"))?;
-            let response = response.ok_or_else(|| Error::Other("xDS stream closed unexpectedly".to_owned()))?;
+            let response = response
+                .ok_or_else(|| Error::Other("xDS stream closed unexpectedly".to_owned()))?;
             let ack = DiscoveryRequest {
                 version_info: response.version_info,
                 response_nonce: response.nonce,

@@ -46,7 +46,9 @@ impl HttpRequests {
         let listener = server
             .block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
             .map_err(Error::io("bind a listener"))?;
-        let address = listener.local_addr().map_err(Error::io("bind a listener"))?;
+        let address = listener
+            .local_addr()
+            .map_err(Error::io("bind a listener"))?;
 
         let registry = server
             .block_on(FakeRegistry::start())
@@ -129,11 +131,17 @@ impl Caller {
         let response = match self {
             Caller::Reqwest { client, url } => {
                 let request = client.get(url);
-                request.send().await.map_err(Error::other("send a request"))?
+                request
+                    .send()
+                    .await
+                    .map_err(Error::other("send a request"))?
             }
             Caller::Trimtab(client) => {
                 let request = client.get("http://prices.trimtab/items/7");
-                request.send().await.map_err(Error::other("send a request"))?
+                request
+                    .send()
+                    .await
+                    .map_err(Error::other("send a request"))?
             }
         };
         response

@@ -54,7 +54,9 @@ impl Requests {
         let runtime = runtime()?;
         let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)));
         let listener = listener.map_err(Error::io("bind a listener"))?;
-        let address = listener.local_addr().map_err(Error::io("bind a listener"))?;
+        let address = listener
+            .local_addr()
+            .map_err(Error::io("bind a listener"))?;
         let listener = listener.into_std().map_err(Error::io("bind a listener"))?;
         let server = self::runtime()?;
         let registry = server.block_on(FakeRegistry::start());

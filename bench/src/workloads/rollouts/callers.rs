@@ -60,9 +60,7 @@ pub(super) async fn start_one(
         .watch(ReceiverStream::new(receiver))
         .await;
     tasks.spawn(read(
-        responses
-            .map_err(Error::call("open a watch"))?
-            .into_inner(),
+        responses.map_err(Error::call("open a watch"))?.into_inner(),
     ));
     tasks.spawn(report(sender, services));
     Ok(())
@@ -71,7 +69,10 @@ pub(super) async fn start_one(
 async fn read(mut responses: Streaming<WatchResponse>) -> Result<()> {
     loop {
         let response = responses.message().await;
-        if response.map_err(Error::call("read a watch update"))?.is_none() {
+        if response
+            .map_err(Error::call("read a watch update"))?
+            .is_none()
+        {
             return Err(Error::Other("watch stream closed unexpectedly".to_owned()));
         }
     }

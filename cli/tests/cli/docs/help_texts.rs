@@ -1,21 +1,21 @@
-//! Checks that the commands and flags in the help texts exist.
+//! Checks that every command and flag mentioned in `--help` exists.
 //!
-//! | where | rule |
+//! | Text | Rule |
 //! |---|---|
-//! | examples, and backticks | `trimtab` accepts the command and its flags |
-//! | one word in backticks | it is a command, or one of [`VALUES`] |
-//! | a list such as "canary, shift and switch" | if most of its words are commands, all are |
-//! | `--flag` outside the examples | some command has it |
+//! | A command line in an example or backticks | `trimtab` must accept its subcommand and flags |
+//! | A single word in backticks | It must be a command or one of [`VALUES`] |
+//! | A list such as "canary, shift and switch" | If most items are commands, all must be |
+//! | A `--flag` outside the examples | At least one command must define it |
 
 use std::collections::BTreeSet;
 
 use super::{commands, usage_error};
 use crate::help;
 
-/// The words in backticks that are no commands.
+/// Words that may appear in backticks even though they aren't commands.
 const VALUES: [&str; 4] = ["continue", "even", "settling", "text"];
 
-/// The last word of each command, and all flags.
+/// All subcommand and flag names.
 struct Names(BTreeSet<String>);
 
 #[test]
@@ -29,7 +29,7 @@ fn commands_in_help_texts_exist() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 
-    // Each rule finds its mistake.
+    // Verify that each rule catches a planted mistake.
     for text in [
         "Examples:\n  trimtab route catalog    the rules",
         "Examples:\n  trimtab rules catalog \\\n      --route v42",
@@ -50,7 +50,7 @@ impl Names {
         let mut names = BTreeSet::new();
         for (command, text) in texts {
             names.extend(command.split(' ').next_back().map(str::to_owned));
-            // A flag is defined in this column, after its short form.
+            // Long flags start at column 6, after the optional short form.
             let lines = text.lines().filter(|line| line.starts_with("  "));
             let definitions = lines.filter_map(|line| line.get(6..)?.split(' ').next());
             names.extend(definitions.flat_map(flags).map(str::to_owned));
@@ -84,7 +84,7 @@ impl Names {
         }
 
         let unknown = words.into_iter().filter(|word| !self.0.contains(*word));
-        let unknown = unknown.map(|word| format!("{word} is no command or flag"));
+        let unknown = unknown.map(|word| format!("{word} is not a command or flag"));
         let arguments = lines.iter().flat_map(|line| commands(line));
         let rejected = arguments.filter_map(|arguments| usage_error(&arguments));
         unknown.chain(rejected).collect()
@@ -95,24 +95,24 @@ fn is_word(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|letter| letter.is_ascii_lowercase())
 }
 
-/// Each `--flag` in a text.
+/// Returns every `--flag` in `text`.
 fn flags(text: &str) -> impl Iterator<Item = &str> {
     let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-');
     words.filter(|word| word.len() > 2 && word.starts_with("--"))
 }
 
-/// The words that commas, "and" or "or" join.
+/// Splits `prose` into lists of words joined by commas, "and" or "or".
 fn lists(prose: &str) -> Vec<Vec<&str>> {
     let (mut lists, mut is_joined) = (Vec::<Vec<&str>>::new(), false);
     for token in prose.split(' ') {
         let word = token.trim_end_matches([',', '.', ':']);
         match (word, lists.last_mut()) {
             ("and" | "or", _) => {
-                // After a comma, these words begin another clause.
+                // A conjunction after a comma starts a new clause.
                 is_joined = !is_joined;
                 continue;
             }
-            // An article begins a phrase, which is no command.
+            // Command names don't take an article, so an article ends the list.
             ("a" | "an" | "the", _) => lists.push(Vec::new()),
             (_, Some(list)) if is_joined => list.push(word),
             _ => lists.push(vec![word]),

@@ -1,4 +1,4 @@
-//! Requests to Eureka's API, and a caller that applies deltas as Eureka's client does.
+//! Eureka request helpers, and a caller that applies deltas like the real Eureka client.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::process::read_all;
 
-/// The header without which the list is XML.
+/// Header that requests JSON instead of the default XML.
 pub(super) const JSON: &str = "accept: application/json\r\n";
 
 #[derive(Debug)]
@@ -18,8 +18,10 @@ pub(super) struct Response {
     cookie: Option<String>,
 }
 
-/// `request` is a method and a path below `/eureka/uncached/apps`, or one that begins with `/vips`.
-/// Each header ends with CRLF.
+/// Sends `request`, which consists of a method and a path.
+///
+/// The path is relative to `/eureka/uncached/apps`, or to `/eureka/uncached` if it starts with
+/// `/vips`. Each header must end with CRLF.
 pub(super) fn send(address: &str, request: &str, headers: &str, body: &str) -> Response {
     let (method, path) = request.split_once(' ').unwrap();
     let apps = if path.starts_with("/vips") {
@@ -50,7 +52,7 @@ pub(super) fn status(address: &str, request: &str) -> u16 {
     send(address, request, "", "").status
 }
 
-/// The registration of a process that started at the time `port`. Its id is `host:PORT`.
+/// Returns a registration with the ID `host:{port}`. The port doubles as the process's start time.
 pub(super) fn instance(app: &str, group: &str, port: u16) -> Value {
     json!({
         "instanceId": format!("host:{port}"), "app": app.to_uppercase(), "vipAddress": app,
@@ -84,7 +86,7 @@ pub(super) struct Caller {
 }
 
 impl Caller {
-    /// As Spring with `eureka.client.webclient.enabled`.
+    /// Returns a caller that discards cookies, like Spring with `eureka.client.webclient.enabled`.
     pub(super) fn without_cookies() -> Caller {
         Caller {
             drops_cookies: true,
@@ -92,7 +94,8 @@ impl Caller {
         }
     }
 
-    /// Returns the ports of the list with their slots, or the status of an error.
+    /// Refreshes the list and returns each `UP` instance's port and slot count, or an HTTP error
+    /// status.
     pub(super) fn poll(&mut self, address: &str) -> Result<Vec<(u64, usize)>, u16> {
         if self.entries.is_empty()
             || !self
@@ -118,7 +121,7 @@ impl Caller {
             .collect())
     }
 
-    /// Stores only the cookie.
+    /// Fetches a list and saves the cookie, without updating the cached entries.
     pub(super) fn fetch(&mut self, address: &str, request: &str) -> Result<Value, u16> {
         let user_agent = if self.drops_cookies {
             "ReactorNetty/1.3"
@@ -146,7 +149,7 @@ impl Caller {
         }
     }
 
-    /// Returns whether the hash matches afterwards.
+    /// Applies a full list or delta, and returns `true` if the result matches its hash.
     fn apply(&mut self, list: &Value) -> bool {
         for entry in list["application"]
             .as_array()

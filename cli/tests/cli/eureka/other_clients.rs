@@ -1,4 +1,4 @@
-//! What clients other than Spring's default one need: no cookies, XML, and lenient registrations.
+//! Tests support for other Eureka clients: polling without cookies, XML and lenient registration.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use super::client::{Caller, JSON, instance, register, send, status};
 use super::two_releases;
 
 #[test]
-fn polls_without_cookies_are_one_caller_whose_old_list_delays_a_teardown() {
+fn cookieless_polls_count_as_one_caller_and_delay_teardown() {
     let ((registry, address), mut caller) = (two_releases(), Caller::without_cookies());
     assert_eq!(caller.poll(&address), Ok(vec![(1001, 1)]));
     registry.json(&["switch", "catalog", "v2"]);
@@ -20,11 +20,11 @@ fn polls_without_cookies_are_one_caller_whose_old_list_delays_a_teardown() {
         "127.0.0.1, ReactorNetty"
     );
     let rejection = registry.run(&["teardown", "catalog", "v1"]).stderr;
-    assert!(rejection.contains("have not confirmed"), "{rejection}");
+    assert!(rejection.contains("haven't acked"), "{rejection}");
 }
 
 #[test]
-fn client_that_asks_only_for_deltas_is_named_by_an_alarm() {
+fn delta_only_client_raises_alarm() {
     let (registry, address) = two_releases();
     for request in ["GET /", "GET /delta", "GET /delta"] {
         assert_eq!(send(&address, request, JSON, "").status, 200);
@@ -36,15 +36,18 @@ fn client_that_asks_only_for_deltas_is_named_by_an_alarm() {
 }
 
 #[test]
-fn after_a_loss_of_data_a_client_without_cookies_gets_no_incomplete_list() {
+fn cookieless_client_never_gets_partial_list_after_data_loss() {
     let (mut registry, _) = two_releases();
     registry.lose_data(1);
     registry.start(&[1]);
     let address = registry.port(1, "eureka");
     assert_eq!(status(address, "GET /"), 503);
     let _exported = registry.register("shared-db", "v1", "a", "127.0.0.1:1009");
-    for program in ["", "user-agent: Apache-HttpClient/5.6\r\n"] {
-        assert_eq!(send(address, "GET /vips/catalog", program, "").status, 503);
+    for user_agent in ["", "user-agent: Apache-HttpClient/5.6\r\n"] {
+        assert_eq!(
+            send(address, "GET /vips/catalog", user_agent, "").status,
+            503
+        );
     }
     assert_eq!(status(address, "PUT /CATALOG/host:1001"), 404);
     register(address, &instance("catalog", "v1", 1001));
@@ -83,7 +86,7 @@ fn instances_are_registered_and_listed_in_xml() {
 }
 
 #[test]
-fn invalid_metadata_is_dropped_and_named() {
+fn invalid_metadata_is_dropped_and_reported() {
     let (registry, address) = two_releases();
     let mut odd = instance("cart", "v1", 1003);
     odd["metadata"] = json!({
@@ -99,7 +102,7 @@ fn invalid_metadata_is_dropped_and_named() {
 }
 
 #[test]
-fn status_of_a_client_without_timestamps_ends_with_its_next_registration() {
+fn reregistering_without_timestamps_clears_status_override() {
     let (_registry, address) = two_releases();
     let mut process = instance("catalog", "v2", 1003);
     (

@@ -1,10 +1,10 @@
-//! The leader still judges a release after it has shipped.
+//! Tests that the leader keeps analyzing a release after its rollout completes.
 
 use super::caller::{Caller, Faults};
 use super::{Releases, assert_contains_in_order, only, split_args};
 
 #[test]
-fn release_that_fails_after_it_has_shipped_is_rolled_back() {
+fn release_that_fails_after_completion_is_rolled_back() {
     let (services, status) = (&["catalog"], split_args("rollout status catalog"));
     let releases = Releases::new(services);
     let until = |state: &str| {
@@ -12,7 +12,7 @@ fn release_that_fails_after_it_has_shipped_is_rolled_back() {
         registry.until(&status, |status| status["rollout"]["state"] == state);
     };
     let healthy = Caller::start(&releases, services, Faults::default());
-    // The baseline needs three minutes, which last 36 s here.
+    // A baseline normally takes three minutes, which these short steps scale down to 36 s.
     let plan = "--steps 50%,90% --step-time 1s --bake 37s";
     releases.expect(0, &format!("rollout start catalog v2 {plan}"));
     releases.registry.until(&status, |status| {
@@ -29,9 +29,9 @@ fn release_that_fails_after_it_has_shipped_is_rolled_back() {
     until("rolled_back");
     assert_eq!(releases.weights("catalog"), only("v1"));
     let history = releases.json("history catalog").to_string();
-    assert_contains_in_order(&history, &["a step back: with v2 at 100%"]);
+    assert_contains_in_order(&history, &["stepped back: with v2 at 100%"]);
 
-    // An operator was only later than the rollout. v3 is dark, and must not be offered.
+    // A manual rollback after the automatic one is a no-op, and must not suggest the dark v3.
     let repeated = releases.expect(0, "rollback catalog");
     assert_contains_in_order(&repeated.stderr, &["nothing to change"]);
     assert!(!repeated.stderr.contains("v3"), "{}", repeated.stderr);

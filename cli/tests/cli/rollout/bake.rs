@@ -1,4 +1,4 @@
-//! `trimtab bake` acts on its own verdict, and has a rollout's exit codes.
+//! Tests that `trimtab bake` acts on its verdict and uses the same exit codes as a rollout.
 
 use serde_json::json;
 use trimtab_tests::eventually::wait_until;
@@ -8,7 +8,7 @@ use super::{HELD, ROLLED_BACK, Releases, assert_contains_in_order, only};
 
 const CATALOG: &[&str] = &["catalog"];
 
-/// Bakes v2 at 20%, expects the exit code, and returns stdout.
+/// Bakes v2 at 20%, asserts the exit code and returns stdout.
 #[track_caller]
 fn bake_with(faults: Faults, code: i32) -> String {
     let releases = Releases::new(CATALOG);
@@ -27,7 +27,7 @@ fn bake_with(faults: Faults, code: i32) -> String {
 #[test]
 fn healthy_release_passes() {
     let printed = bake_with(Faults::default(), 0);
-    assert_contains_in_order(&printed, &["catalog: v2 PASSED", "passes: error-rate"]);
+    assert_contains_in_order(&printed, &["catalog: v2 PASSED", "pass: error-rate"]);
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn failing_release_is_rolled_back() {
         failed_percent: 30,
         ..Faults::default()
     };
-    let output = ["error-rate WORSE", "trimtab canary catalog v2 --retry"];
+    let output = ["error-rate fail", "trimtab canary catalog v2 --retry"];
     assert_contains_in_order(&bake_with(faults, ROLLED_BACK), &output);
 }
 
@@ -47,7 +47,7 @@ fn hotfix_for_a_failing_release_passes() {
         ..Faults::default()
     };
     let printed = bake_with(faults, 0);
-    assert_contains_in_order(&printed, &["A rollback may do harm"]);
+    assert_contains_in_order(&printed, &["Rolling back may be unsafe"]);
     assert!(!printed.contains("trimtab rollback"), "{printed}");
 }
 
@@ -65,13 +65,13 @@ fn rollback_to_a_failing_release_warns() {
         let planned = releases.expect(0, "rollback catalog v2 --dry-run");
         planned
             .stderr
-            .contains("this may do harm, because v1 fails")
+            .contains("this could make things worse: v1 has an error rate of")
             .then_some(())
     });
 }
 
 #[test]
-fn failed_bake_keeps_the_way_back_without_an_alarm() {
+fn failed_bake_blocks_teardown_even_without_alarm() {
     let releases = Releases::new(CATALOG);
     releases.expect(0, "canary catalog v2 --share 20%");
     let faults = Faults {
@@ -84,11 +84,11 @@ fn failed_bake_keeps_the_way_back_without_an_alarm() {
 
     releases.expect(0, "switch catalog v2 --force");
     let rejected = releases.expect(1, "teardown catalog v1 --dry-run");
-    assert_contains_in_order(&rejected.stderr, &["its latest bake didn't pass"]);
+    assert_contains_in_order(&rejected.stderr, &["the latest bake of v2 didn't pass"]);
 }
 
 #[test]
-fn release_without_calls_does_not_pass() {
+fn release_without_traffic_does_not_pass() {
     let releases = Releases::new(CATALOG);
     let rejected = releases.expect(1, "bake catalog v2 --for 1s");
     assert_contains_in_order(&rejected.stderr, &["trimtab canary catalog v2"]);
@@ -104,13 +104,13 @@ fn release_without_calls_does_not_pass() {
 }
 
 #[test]
-fn release_with_all_calls_is_not_its_own_baseline() {
+fn fully_switched_release_is_not_its_own_baseline() {
     let releases = Releases::new(CATALOG);
     releases.expect(0, "switch catalog v2");
     let _caller = Caller::start(&releases, CATALOG, Faults::default());
 
     let done = releases.expect(HELD, "bake catalog v2 --for 6s");
-    assert_contains_in_order(&done.stdout, &["needs a baseline"]);
+    assert_contains_in_order(&done.stdout, &["no baseline from the previous release"]);
     releases.expect_error(1, "rejected", "teardown catalog --replaced-by v2");
 }
 
@@ -120,7 +120,7 @@ fn moving_traffic_away_is_not_blocked_and_ends_the_bake() {
     for change in ["shift catalog v1=90 v2=10", "rollback catalog v2"] {
         releases.expect(0, "canary catalog v2 --share 20% --force");
         let job = releases.job("bake catalog v2 --for 10m --output json", None);
-        job.wait_for_stderr("v2 bakes at 20%");
+        job.wait_for_stderr("v2 baking at 20%");
 
         releases.expect(0, change);
         job.expect(ROLLED_BACK);
@@ -129,13 +129,13 @@ fn moving_traffic_away_is_not_blocked_and_ends_the_bake() {
 }
 
 #[test]
-fn bake_with_other_options_runs_after_the_one_it_joins() {
+fn bake_with_different_options_waits_for_running_bake() {
     let releases = Releases::new(CATALOG);
     releases.expect(0, "canary catalog v2 --share 20%");
     let first = releases.job("bake catalog v2 --for 10m --ignore latency", None);
-    first.wait_for_stderr("v2 bakes at 20%");
+    first.wait_for_stderr("v2 baking at 20%");
     let second = releases.job("bake catalog v2 --for 1s", None);
-    second.wait_for_stderr("has other options");
+    second.wait_for_stderr("has different options");
 
     releases.expect(0, "rollout promote catalog v2");
     first.expect(0);

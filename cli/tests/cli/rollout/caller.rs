@@ -1,4 +1,4 @@
-//! A caller that makes no calls. It reports calls by the weights, so tests need no load.
+//! A fake caller that sends synthetic load reports, split by weight, in place of real traffic.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use trimtab_proto::latency::bucket;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
-use trimtab_proto::v1::watch_request::Kind as Ask;
-use trimtab_proto::v1::watch_response::Kind as Answer;
+use trimtab_proto::v1::watch_request::Kind as RequestKind;
+use trimtab_proto::v1::watch_response::Kind as ResponseKind;
 use trimtab_proto::v1::{
     Ack, GroupLoad, Hello, LoadReports, MethodRequests, RequestCount, Route, Subscribe,
     WatchRequest,
@@ -21,28 +21,28 @@ use super::Releases;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The calls to each service in one report.
+/// Number of requests per service in each report.
 const REQUESTS: u32 = 2_000;
 
 const BASE_LATENCY: Duration = Duration::from_millis(20);
 
-/// What the caller reports about v2 of `catalog`, and whether it confirms routes.
+/// Faults to simulate. `failed_percent` and `added_latency` only apply to `catalog` v2.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Faults {
     pub(super) failed_percent: u32,
-    /// The same for v1.
+    /// Error rate for every other group.
     pub(super) control_failed_percent: u32,
     pub(super) added_latency: Duration,
     pub(super) sends_no_acks: bool,
 }
 
-/// Reports until it is dropped.
+/// Sends load reports until dropped.
 pub(super) struct Caller {
     _runtime: Runtime,
 }
 
 impl Caller {
-    /// Returns when the registry has calls to all `services`.
+    /// Starts the caller and waits for the registry to show traffic to all `services`.
     pub(super) fn start(releases: &Releases, services: &'static [&str], faults: Faults) -> Self {
         let mut runtime = Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
@@ -60,15 +60,15 @@ impl Caller {
 
 async fn report(endpoint: String, services: &[&str], faults: Faults) {
     let (requests, receiver) = mpsc::unbounded_channel();
-    // This fails if the registry has ended.
+    // Sending only fails once the registry has shut down.
     let send = |kind| drop(requests.send(WatchRequest { kind: Some(kind) }));
-    send(Ask::Hello(Hello {
+    send(RequestKind::Hello(Hello {
         caller_id: "web".into(),
         name: "web".into(),
         ..Hello::default()
     }));
     for service in services {
-        send(Ask::Subscribe(Subscribe {
+        send(RequestKind::Subscribe(Subscribe {
             service: (*service).into(),
             ..Subscribe::default()
         }));
@@ -83,13 +83,13 @@ async fn report(endpoint: String, services: &[&str], faults: Faults) {
         tokio::select! {
             response = responses.message() => {
                 let Ok(Some(response)) = response else { return };
-                let Some(Answer::View(update)) = response.kind else { continue };
+                let Some(ResponseKind::View(update)) = response.kind else { continue };
                 routes.insert(update.service.clone(), decode(&update).unwrap().route().clone());
                 if !faults.sends_no_acks {
-                    send(Ask::Ack(Ack { service: update.service, revision: update.revision }));
+                    send(RequestKind::Ack(Ack { service: update.service, revision: update.revision }));
                 }
             }
-            _ = ticks.tick() => send(Ask::LoadReports(loads(&routes, faults))),
+            _ = ticks.tick() => send(RequestKind::LoadReports(loads(&routes, faults))),
         }
     }
 }

@@ -1,12 +1,12 @@
-//! `--check`: a command decides after each step.
+//! Tests for `--check`, which runs a command to approve each rollout step.
 
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::Signal;
 
 use super::{HELD, ROLLED_BACK, Releases, TIMED_PLAN, assert_contains_in_order, only};
 
-/// A check that runs until it is stopped, or for a minute.
-const HANGING_CHECK: &str = "trap 'touch stopped; exit 1' TERM; echo running; sleep 60 & wait";
+/// A check that hangs for a minute, or until it receives SIGTERM.
+const HANGING_CHECK: &str = "trap 'touch stopped; exit 1' TERM; echo trap-set; sleep 60 & wait";
 
 fn start() -> String {
     format!("rollout start catalog v2 {TIMED_PLAN}")
@@ -51,19 +51,19 @@ fn failed_check_rolls_back() {
 fn rollback_stops_the_check_and_ends_the_wait() {
     let releases = Releases::new(&["catalog"]);
     let mut job = releases.job(&start(), Some(HANGING_CHECK));
-    job.wait_for_stderr("running");
+    job.wait_for_stderr("trap-set");
     releases.expect(0, "rollback catalog");
     assert_eq!(job.process.wait().code(), Some(ROLLED_BACK));
-    wait_until("the end of the check", || {
+    wait_until("the check to stop", || {
         job.directory.path().join("stopped").exists().then_some(())
     });
 }
 
 #[test]
-fn new_job_takes_over_the_check_of_one_that_ended() {
+fn new_job_takes_over_check_from_exited_job() {
     let releases = Releases::new(&["catalog"]);
     let job = releases.job(&start(), Some(HANGING_CHECK));
-    job.wait_for_stderr("running");
+    job.wait_for_stderr("trap-set");
     let watcher = releases.job("rollout wait catalog", None);
     watcher.wait_for_stderr("PAUSED at 10%");
     job.process.signal(Signal::TERM);
@@ -78,7 +78,7 @@ fn new_job_takes_over_the_check_of_one_that_ended() {
 }
 
 #[test]
-fn check_is_refused_for_a_rollout_without_checks() {
+fn check_is_rejected_for_a_rollout_without_checks() {
     let releases = Releases::new(&["catalog"]);
     releases.expect(0, "rollout start catalog v2");
     for command in ["start catalog v2", "wait catalog"] {
@@ -88,7 +88,7 @@ fn check_is_refused_for_a_rollout_without_checks() {
 }
 
 #[test]
-fn check_can_ask_again_and_knows_the_control_and_the_start_of_the_step() {
+fn check_can_request_retry_and_read_step_variables() {
     let releases = Releases::new(&["catalog"]);
     let check = "[ $TRIMTAB_ROLLOUT_STEP_SECONDS -ge 4 ] || exit 75; \
                  echo against $TRIMTAB_ROLLOUT_CONTROLS; \
@@ -98,12 +98,12 @@ fn check_can_ask_again_and_knows_the_control_and_the_start_of_the_step() {
 }
 
 #[test]
-fn check_without_an_answer_pauses_and_one_without_a_job_raises_an_alarm() {
+fn inconclusive_check_pauses_and_abandoned_check_raises_alarm() {
     let releases = Releases::new(&["catalog"]);
     let start = start() + " --check-timeout 3s";
     for (check, reason) in [
         ("./missing", "could not be started"),
-        ("sleep 60", "had no answer within 3 s"),
+        ("sleep 60", "timed out after 3 s"),
     ] {
         let paused = releases.job(&start, Some(check)).expect(HELD);
         assert_contains_in_order(&paused.stdout, &["PAUSED at 10%", reason]);
@@ -115,7 +115,7 @@ fn check_without_an_answer_pauses_and_one_without_a_job_raises_an_alarm() {
 }
 
 #[test]
-fn unknown_name_of_a_signal_is_refused_with_the_known_ones() {
+fn unknown_signal_error_lists_valid_signals() {
     let rejected = Releases::new(&["catalog"]).expect(2, "rollout start catalog v2 --ignore speed");
     assert_contains_in_order(
         &rejected.stderr,

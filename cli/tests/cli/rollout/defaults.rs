@@ -1,4 +1,4 @@
-//! A command does the same in a script as in a terminal, and a plan can be a file.
+//! Tests plan files and default behavior, which must be the same with or without a terminal.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ const CATALOG: &[&str] = &["catalog"];
 fn commands_wait_without_a_terminal() {
     let releases = Releases::new(CATALOG);
     let start = format!("rollout start catalog v2 {TIMED_PLAN}");
-    assert_contains_in_order(&releases.job(&start, None).expect(0).stdout, &["SHIPPED"]);
+    assert_contains_in_order(&releases.job(&start, None).expect(0).stdout, &["COMPLETED"]);
     assert_eq!(releases.weights("catalog"), only("v2"));
 
     let faults = Faults {
@@ -28,7 +28,7 @@ fn commands_wait_without_a_terminal() {
 }
 
 #[test]
-fn canary_without_a_share_gets_at_most_a_tenth() {
+fn default_canary_share_is_at_most_10_percent() {
     let releases = Releases::new(CATALOG);
     releases.expect(0, "canary catalog v2");
     assert_eq!(
@@ -38,7 +38,7 @@ fn canary_without_a_share_gets_at_most_a_tenth() {
 }
 
 #[test]
-fn steps_may_end_with_all_calls() {
+fn steps_may_end_with_100_percent() {
     let releases = Releases::new(CATALOG);
     releases.expect(0, "rollout start catalog v2 --steps 10,50,100");
     let plan = &releases.rollout()["plan"];
@@ -46,7 +46,7 @@ fn steps_may_end_with_all_calls() {
 }
 
 #[test]
-fn flag_overrules_the_plan_file() {
+fn flags_override_plan_file() {
     let releases = Releases::new(CATALOG);
     let file = releases.registry.temp_path("plan.toml");
     let text = "steps = [5, 50]\nstep_time = '2m'\nbake = '15m'\nignore = ['response-size']\n";
@@ -92,7 +92,7 @@ fn signal_flags_become_typed_plan_rules() {
 }
 
 #[test]
-fn plan_file_with_a_mistake_changes_nothing() {
+fn invalid_plan_file_changes_nothing() {
     let releases = Releases::new(CATALOG);
     let file = releases.registry.temp_path("plan.toml");
     let errors = [
@@ -111,7 +111,7 @@ fn plan_file_with_a_mistake_changes_nothing() {
 }
 
 #[test]
-fn teardown_keeps_the_way_back_while_the_new_release_fails() {
+fn teardown_preserves_rollback_target_while_new_release_fails() {
     let releases = Releases::new(CATALOG);
     releases.expect(0, "switch catalog v2");
     let faults = Faults {
@@ -122,13 +122,15 @@ fn teardown_keeps_the_way_back_while_the_new_release_fails() {
 
     let rejected = releases.expect(1, "teardown catalog v1 --idle-for 1s --wait");
     let output = [
-        "30.0% of the",
+        "30.0% of",
+        "requests to catalog failed",
         "trimtab rollback catalog v2",
         "--ignore-alarms",
     ];
     assert_contains_in_order(&rejected.stderr, &output);
 
-    // A rollback does not return to v3, and the flag does not allow the release with weight.
+    // v3 can be torn down because it isn't a rollback target. v2 still has weight, which
+    // `--ignore-alarms` doesn't override.
     releases.expect(0, "teardown catalog v3 --idle-for 1s --wait");
     releases.expect_error(1, "rejected", "teardown catalog v2 --ignore-alarms");
     releases.expect(

@@ -1,4 +1,4 @@
-//! Runs the script of `docs/guides/deploy-scripts.md`, with real servers and a real caller.
+//! Runs the script in `docs/guides/deploy-scripts.md` against real servers and a real caller.
 
 use std::fs;
 use std::path::Path;
@@ -14,12 +14,12 @@ use crate::process::{TRIMTAB, start_registry};
 
 const GUIDE: &str = include_str!("../../../../docs/guides/deploy-scripts.md");
 
-/// A bake of this length has intervals of one second, and needs a baseline of 36 seconds.
+/// A bake this short uses one-second intervals and requires a 36-second baseline.
 const BAKE_TIME: &str = "12s";
 const BASELINE: Duration = Duration::from_secs(42);
 const REQUESTS_PER_SECOND: u64 = 80;
 
-/// Other tests share the cores, so only a large difference of the latency has a meaning.
+/// A generous latency threshold, because other tests compete for CPU.
 const THRESHOLD: &str = "--threshold=latency=+200ms";
 
 const DEPLOY_TIMEOUT: Duration = Duration::from_secs(240);
@@ -33,7 +33,7 @@ struct Deploy {
 }
 
 impl Deploy {
-    /// Starts the script for a v2 with these faults, when v1 has had enough calls for a baseline.
+    /// Sends v1 enough traffic for a baseline, then starts deploying a v2 with the given faults.
     fn start(faults: &str) -> Self {
         let registry = start_registry();
         let directory = tempfile::tempdir().unwrap();
@@ -49,7 +49,7 @@ impl Deploy {
 
         let line = format!("demo caller catalog --rate {REQUESTS_PER_SECOND}");
         let caller = registry.start_command(&split_args(&line));
-        // The caller prints a line for each call.
+        // The caller prints one line per request.
         caller.line();
         let started = Instant::now();
         while started.elapsed() < BASELINE {
@@ -69,7 +69,8 @@ impl Deploy {
         fs::read_to_string(self.directory.path().join("script.log")).unwrap()
     }
 
-    /// Waits for the end of the script, and returns all that it has printed.
+    /// Asserts that the script exits with `code` and leaves all traffic on `serving`, and returns
+    /// its output.
     #[track_caller]
     fn expect(&mut self, code: i32, serving: &str) -> String {
         let status = wait_at_most(DEPLOY_TIMEOUT, || self.script.status());
@@ -139,14 +140,14 @@ fn stale_job_changes_nothing() {
 #[test]
 fn failing_release_is_rolled_back() {
     let output = Deploy::start("--fail 20%").expect(ROLLED_BACK, "v1");
-    assert_contains_in_order(&output, &["error-rate WORSE"]);
+    assert_contains_in_order(&output, &["error-rate fail"]);
     assert!(!output.contains("v2 PASSED"), "{output}");
 }
 
 #[test]
-fn release_that_lost_a_field_is_rolled_back() {
+fn release_with_missing_field_is_rolled_back() {
     let output = Deploy::start("--no-title 100%").expect(ROLLED_BACK, "v1");
-    assert_contains_in_order(&output, &["responses WORSE"]);
+    assert_contains_in_order(&output, &["responses fail"]);
     assert!(!output.contains("v2 PASSED"), "{output}");
 }
 

@@ -1,4 +1,4 @@
-//! What operators do during a rollout, and what is refused.
+//! Tests which operator actions are allowed during a rollout, and their effects.
 
 use serde_json::json;
 use trimtab_tests::address::unused_address;
@@ -58,7 +58,7 @@ fn pause_at_a_step_ends_the_wait() {
 }
 
 #[test]
-fn wrong_plan_is_refused_with_its_flag() {
+fn invalid_plan_error_identifies_flag() {
     let releases = Releases::new(&["catalog"]);
     for (flag, value) in [
         ("--steps", "60%,90%"),
@@ -104,14 +104,14 @@ fn second_start_joins_or_replaces() {
     let second = releases.job("rollout start catalog v3 --replace --wait", None);
     second.wait_for_stderr("v3 at 1%");
     assert_eq!(releases.weights("catalog"), json!({"v1": 9_900, "v3": 100}));
-    // The first job gets the answer of its own rollout.
+    // The first job reports its own rollout's outcome, not the replacement's.
     assert_contains_in_order(&first.expect(ROLLED_BACK).stdout, &["v2 ROLLED BACK"]);
     let listed = releases.expect(0, "rollout status catalog --list").stdout;
     assert_contains_in_order(&listed, &["catalog=v3 at 1%", "catalog=v2 ROLLED BACK"]);
 }
 
 #[test]
-fn only_a_rollback_or_a_repair_changes_the_weights_of_a_rollout() {
+fn only_rollback_or_hotfix_can_change_weights_during_rollout() {
     let releases = Releases::new(&["catalog"]);
     releases.expect(0, "rollout start catalog v2");
     for change in [
@@ -135,7 +135,7 @@ fn only_a_rollback_or_a_repair_changes_the_weights_of_a_rollout() {
     releases.expect(0, "rollout start catalog v2 --retry");
     assert_contains_in_order(&releases.expect(0, "switch catalog v3").stderr, &ends);
     let ended = releases.expect(ROLLED_BACK, "rollout wait catalog");
-    assert_contains_in_order(&ended.stderr, &["not shipped: v2 TAKEN OVER"]);
+    assert_contains_in_order(&ended.stderr, &["not completed: v2 TAKEN OVER"]);
     assert_eq!(releases.weights("catalog"), only("v3"));
 }
 
@@ -145,18 +145,18 @@ fn abort_without_a_ready_control_needs_force() {
     releases.expect(0, "rollout start catalog v2");
     assert_eq!(releases.instances.remove(0).terminate(), Some(0));
     let printed = releases.expect(0, "rollout status catalog").stdout;
-    assert_contains_in_order(&printed, &["v1 cannot take all calls"]);
+    assert_contains_in_order(&printed, &["v1 cannot handle all traffic"]);
     releases.expect_error(3, "not_ready", "rollout abort catalog");
     releases.expect(0, "rollout abort catalog --force");
 }
 
 #[test]
-fn canary_whose_only_program_crashes_is_rolled_back_with_its_exit_code() {
+fn crashed_canary_is_rolled_back_and_reports_exit_code() {
     let releases = Releases::new(&["catalog"]);
     let (address, endpoints) = (unused_address(), releases.registry.endpoints());
     let run =
         format!("run --service catalog --group v4 --address {address} -e {endpoints} -- sh -c");
-    // The server ends when its stdin closes.
+    // The server exits when its stdin closes.
     let script = format!(
         "read line | {TRIMTAB} demo server catalog v4 a --listen {address} --no-register; exit 3"
     );
@@ -173,16 +173,16 @@ fn canary_whose_only_program_crashes_is_rolled_back_with_its_exit_code() {
     let ended = releases.expect(ROLLED_BACK, "rollout wait catalog");
     assert_contains_in_order(
         &ended.stdout,
-        &["has lost all its instances", "last exit code was 3"],
+        &["has no instances left", "last exit code: 3"],
     );
     let rollout = releases.rollout();
     assert_eq!(rollout["cause"], "canary_gone");
     let checks = rollout["targets"][0]["analysis"]["signals"].to_string();
-    assert_contains_in_order(&checks, &["ended once without a drain"]);
+    assert_contains_in_order(&checks, &["exited without draining once"]);
 }
 
 #[test]
-fn teardown_after_the_end_waits_while_the_service_has_an_alarm() {
+fn scheduled_teardown_waits_for_alarms_to_resolve() {
     let releases = Releases::new(&["catalog"]);
     releases.expect(0, "rollout start catalog v2 --teardown-after 1s");
     releases.expect(0, "instance drain catalog v2 --force");

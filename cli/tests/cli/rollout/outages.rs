@@ -1,4 +1,4 @@
-//! A rollout and the job that waits for it survive the loss of replicas.
+//! Tests that a rollout and its deploy job survive replica failures.
 
 use serde_json::Value;
 use trimtab_tests::eventually::wait_until;
@@ -7,12 +7,13 @@ use trimtab_tests::harness::Harness;
 use super::{Job, assert_contains_in_order, split_args};
 use crate::process::{TRIMTAB, start};
 
-/// Passes when a file has the name of the share. Fails after two minutes without it.
+/// A check that passes once a file named after the current share exists, or fails after two
+/// minutes.
 const GATE: &str = "for _ in $(seq 1200); do \
                     [ -e $TRIMTAB_ROLLOUT_SHARE ] && exit; sleep 0.1; done; exit 1";
 
 #[test]
-fn rollout_makes_each_step_once_while_the_leader_and_then_all_replicas_are_killed() {
+fn each_step_runs_once_despite_leader_and_cluster_crashes() {
     let mut registry = Harness::replicas(3).spawn(TRIMTAB);
     let endpoints = registry.endpoints();
     let _instances = ["v1 127.0.0.1:9001", "v2 127.0.0.1:9002"].map(|instance| {
@@ -29,9 +30,9 @@ fn rollout_makes_each_step_once_while_the_leader_and_then_all_replicas_are_kille
     registry.launch(registry.leader());
     job.touch("5%");
 
-    // The result of this check must wait for the registry.
-    job.wait_for_stderr("the check at 10% begins");
-    let earlier_stderr = job.stderr().matches("Still waiting").count();
+    // Let this check finish during the outage, so that the job has to retry reporting its result.
+    job.wait_for_stderr("running the check at 10%");
+    let earlier_stderr = job.stderr().matches("; still waiting.").count();
     for id in 1..=3 {
         registry.kill(id);
     }
@@ -39,7 +40,7 @@ fn rollout_makes_each_step_once_while_the_leader_and_then_all_replicas_are_kille
     job.touch("50%");
     registry.launch(1);
     wait_until("a warning about the quorum", || {
-        (job.stderr().matches("Still waiting").count() > earlier_stderr).then_some(())
+        (job.stderr().matches("; still waiting.").count() > earlier_stderr).then_some(())
     });
     registry.launch(2);
     registry.launch(3);

@@ -1,4 +1,4 @@
-//! A wait ends with one of three answers: shipped, rolled back, or held.
+//! Tests the three outcomes of waiting for a rollout: completed, rolled back and held.
 
 use std::time::Duration;
 
@@ -19,17 +19,17 @@ fn healthy_release_is_shipped_and_can_still_be_aborted() {
     let shipped = releases.expect(0, start);
     let output = ["v2 at 10%", "v2 at 50%", "in effect on 1 of 1 callers"];
     assert_contains_in_order(&shipped.stderr, &output);
-    let printed = ["catalog: v2 SHIPPED", "[100%]", "passes: error-rate"];
+    let printed = ["catalog: v2 COMPLETED", "[100%]", "pass: error-rate"];
     assert_contains_in_order(&shipped.stdout, &printed);
     let all = releases.expect(0, "rollout status catalog --all-signals");
     assert_contains_in_order(
         &all.stdout,
-        &["error-rate passes failed calls 0.00%", "p95"],
+        &["error-rate pass failed requests 0.00%", "p95"],
     );
     assert_contains_in_order(&shipped.stdout, &["trimtab teardown catalog v1"]);
     assert_eq!(releases.weights("catalog"), only("v2"));
 
-    // A job that is repeated gets the same answer.
+    // Rerunning the job reports the same outcome.
     assert_contains_in_order(&releases.expect(0, start).stderr, &["joined rollout"]);
     let aborted = releases.expect(0, "rollout abort catalog v2 --wait");
     assert_contains_in_order(&aborted.stderr, &["in effect on 1 of 1 callers"]);
@@ -38,7 +38,7 @@ fn healthy_release_is_shipped_and_can_still_be_aborted() {
 }
 
 #[test]
-fn failures_of_one_service_roll_back_all_services() {
+fn errors_in_one_service_roll_back_all_services() {
     let services = &["cart", "catalog"];
     let releases = Releases::new(services);
     let faults = Faults {
@@ -51,11 +51,11 @@ fn failures_of_one_service_roll_back_all_services() {
     let retry = "trimtab rollout start cart=v3 catalog=v2 --retry";
     let printed = [
         "cart=v3 catalog=v2 ROLLED BACK",
-        "error-rate WORSE failed calls 30.00%",
+        "error-rate fail failed requests 30.00%",
         retry,
     ];
     assert_contains_in_order(&ended.stdout, &printed);
-    assert_contains_in_order(&ended.stderr, &["in effect on", "error: not shipped"]);
+    assert_contains_in_order(&ended.stderr, &["in effect on", "error: not completed"]);
     for service in services {
         assert_eq!(releases.weights(service), only("v1"));
     }
@@ -72,7 +72,7 @@ fn failures_of_one_service_roll_back_all_services() {
 }
 
 #[test]
-fn slow_release_is_worse_and_the_message_says_how_to_accept_it() {
+fn slow_release_fails_analysis_and_suggests_threshold() {
     let releases = Releases::new(CATALOG);
     let faults = Faults {
         added_latency: Duration::from_millis(800),
@@ -80,10 +80,7 @@ fn slow_release_is_worse_and_the_message_says_how_to_accept_it() {
     };
     let _caller = Caller::start(&releases, CATALOG, faults);
     let started = releases.expect(0, "rollout start catalog v2 --steps 50% --step-time 1s");
-    assert_contains_in_order(
-        &started.stdout,
-        &["each minute in the rules of this rollout lasts only 12 s"],
-    );
+    assert_contains_in_order(&started.stdout, &["one minute becomes 12 s"]);
     releases
         .registry
         .until(&["rollout", "status", "catalog"], |status| {
@@ -91,10 +88,10 @@ fn slow_release_is_worse_and_the_message_says_how_to_accept_it() {
         });
     let printed = releases.expect(0, "rollout status catalog").stdout;
     let output = [
-        "the mean latency of catalog v2 is 820.0 ms",
+        "catalog v2's mean latency is 820.0 ms",
         "--threshold",
-        "latency WORSE mean 820 ms 20 ms 24 ms",
-        "passes: error-rate",
+        "latency fail mean 820 ms 20 ms 24 ms",
+        "pass: error-rate",
     ];
     assert_contains_in_order(&printed, &output);
     assert!(!printed.contains("evidence"), "{printed}");
@@ -106,10 +103,10 @@ fn dry_run_lists_the_signals_with_their_thresholds() {
     let start = "rollout start catalog v2 --dry-run --threshold latency=1.5x,error-rate=+2% \
                  --ignore response-size,success-rate:/shop.Cart/Get";
     let output = [
-        "error-rate: failed calls",
+        "error-rate: failed requests",
         "1.5x and +2%",
         "success-rate:",
-        "without /shop.Cart/Get",
+        "ignoring /shop.Cart/Get",
         "latency:",
         "1.5x and +1ms",
         "response-size:",
@@ -119,7 +116,7 @@ fn dry_run_lists_the_signals_with_their_thresholds() {
 }
 
 #[test]
-fn alarm_about_the_control_or_the_only_release_advises_no_rollback() {
+fn alarm_on_control_or_only_release_does_not_recommend_rollback() {
     let releases = Releases::new(CATALOG);
     let faults = Faults {
         control_failed_percent: 50,
@@ -147,18 +144,18 @@ fn alarm_about_the_control_or_the_only_release_advises_no_rollback() {
     assert_eq!(alarm("high_error_rate")["severity"], "critical");
 
     let printed = releases.expect(0, "rollout status catalog").stdout;
-    assert_contains_in_order(&printed, &["rollback: it may do harm"]);
+    assert_contains_in_order(&printed, &["rollback: may be harmful"]);
     for command in ["rollback catalog", "rollout abort catalog"] {
         let warned = releases.expect(0, &format!("{command} --dry-run")).stderr;
         assert_contains_in_order(
             &warned,
-            &["this may do harm, because catalog v1 has no success"],
+            &["this could make things worse: catalog v1 has a non-success rate"],
         );
     }
 }
 
 #[test]
-fn alarm_about_a_change_that_the_plan_accepts_advises_no_rollback() {
+fn alarm_within_plan_threshold_does_not_recommend_rollback() {
     let releases = Releases::new(CATALOG);
     let faults = Faults {
         failed_percent: 4,
@@ -176,7 +173,7 @@ fn alarm_about_a_change_that_the_plan_accepts_advises_no_rollback() {
 }
 
 #[test]
-fn release_without_reported_calls_is_held_and_has_an_alarm() {
+fn release_without_traffic_is_held_and_raises_alarm() {
     let releases = Releases::new(CATALOG);
     let start = "rollout start catalog v2 --steps 50% --step-time 1s --bake 1s --wait";
     let held = releases.expect(HELD, start);
@@ -193,7 +190,7 @@ fn release_without_reported_calls_is_held_and_has_an_alarm() {
 }
 
 #[test]
-fn caller_that_does_not_confirm_is_no_success_and_hides_no_rollback() {
+fn missing_ack_fails_wait_but_does_not_mask_rollback() {
     let releases = Releases::new(CATALOG);
     let faults = Faults {
         sends_no_acks: true,
@@ -207,11 +204,11 @@ fn caller_that_does_not_confirm_is_no_success_and_hides_no_rollback() {
     assert_contains_in_order(&releases.expect(4, wait).stderr, &[unconfirmed]);
     releases.expect(0, "rollout abort catalog v2");
     let ended = releases.expect(ROLLED_BACK, wait);
-    assert_contains_in_order(&ended.stderr, &[unconfirmed, "error: not shipped"]);
+    assert_contains_in_order(&ended.stderr, &[unconfirmed, "error: not completed"]);
 }
 
 #[test]
-fn release_that_was_shipped_and_replaced_is_no_success() {
+fn wait_fails_if_completed_release_was_replaced() {
     let releases = Releases::new(CATALOG);
     releases.expect(0, &format!("rollout start catalog v2 {TIMED_PLAN} --wait"));
     releases.expect(0, "switch catalog v3");
@@ -219,14 +216,17 @@ fn release_that_was_shipped_and_replaced_is_no_success() {
 }
 
 #[test]
-fn timeout_and_signal_end_only_the_wait() {
+fn timeout_and_signal_stop_wait_but_not_rollout() {
     let releases = Releases::new(CATALOG);
     let job = releases.job("rollout start catalog v2 --wait", None);
     job.wait_for_stderr("v2 at 1%");
     job.process.signal(Signal::TERM);
-    let output = ["interrupted; the rollout goes on", "rollout wait catalog"];
+    let output = [
+        "interrupted; the rollout is still running",
+        "rollout wait catalog",
+    ];
     assert_contains_in_order(&job.expect(HELD).stderr, &output);
     let late = releases.expect(HELD, "rollout wait catalog --timeout 2s");
-    assert_contains_in_order(&late.stderr, &["no answer within 2 s"]);
+    assert_contains_in_order(&late.stderr, &["timed out after 2 s"]);
     assert_eq!(releases.rollout()["state"], "progressing");
 }

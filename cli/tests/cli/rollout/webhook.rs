@@ -1,4 +1,4 @@
-//! The webhook gets each event, although its receiver fails and the leader dies.
+//! Tests webhook delivery across receiver failures and leader changes.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -22,7 +22,7 @@ const RECEIVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cli/rollout/r
 const KEY: &str = "whsec_YSBrZXkgdGhhdCBvbmx5IHRoaXMgdGVzdCB1c2Vz";
 
 #[test]
-fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
+fn events_arrive_in_order_despite_failures_and_leader_change() {
     let temporary = tempfile::tempdir().unwrap();
     let directory = temporary.path().join("files");
     let created = run(&[
@@ -42,7 +42,7 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
     )
     .unwrap();
     fs::write(directory.join("key"), KEY).unwrap();
-    // An election can repeat any event.
+    // Skip duplicates, since any event can be redelivered after an election.
     let mut received = Vec::new();
     let mut next = |kind: &str, status: &str| {
         let mut events = (0..10).map(|_| serde_json::from_str::<Value>(&receiver.line()).unwrap());
@@ -51,7 +51,7 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
             receiver.send_line(if is_new { status } else { "204" });
             is_new
         });
-        let event = event.expect("a confirmed event is sent again and again");
+        let event = event.expect("acknowledged events should not be redelivered indefinitely");
         assert_eq!(event["type"], kind, "{event}");
         received.extend((status == "204").then(|| event["id"].clone()));
         event
@@ -107,8 +107,9 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
     }
 }
 
-/// Answers each request with the next of these statuses, which may be followed by headers. Returns
-/// its URL, and the head and the body of each request.
+/// Starts a receiver that sends `responses` in order, each a status with optional headers.
+///
+/// Returns its URL and a channel that yields each request's head and body.
 fn scripted_receiver(responses: &'static [&str]) -> (String, mpsc::Receiver<(String, Value)>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (url, (sender, requests)) = (
@@ -136,7 +137,7 @@ fn scripted_receiver(responses: &'static [&str]) -> (String, mpsc::Receiver<(Str
 }
 
 #[test]
-fn chat_program_gets_plain_texts_and_a_refused_event_delays_no_other() {
+fn text_format_is_delivered_and_rejected_events_do_not_block_queue() {
     let (url, requests) = scripted_receiver(&[
         "400 Bad Request",
         "429 Too Many Requests\r\nretry-after: 3",
@@ -185,7 +186,7 @@ fn chat_program_gets_plain_texts_and_a_refused_event_delays_no_other() {
     registry.until(&["cluster", "status"], |status| {
         status["alarms"]
             .to_string()
-            .contains("rollout.started was dropped")
+            .contains("rollout.started event was dropped")
     });
     registry.json(&split_args("switch catalog v3"));
     assert_contains_in_order(&next_text(), &["was taken over"]);
@@ -193,7 +194,7 @@ fn chat_program_gets_plain_texts_and_a_refused_event_delays_no_other() {
     registry.until(&["cluster", "status"], |status| {
         status["alarms"]
             .to_string()
-            .contains("rollout.taken_over was dropped")
+            .contains("rollout.taken_over event was dropped")
     });
     assert_contains_in_order(&registry.run(&["cluster", "test-webhook"]).stderr, &["401"]);
     registry.json(&["cluster", "test-webhook"]);

@@ -1,4 +1,4 @@
-//! `trimtab cert kubernetes`: its Secrets work as mounted volumes, also after a renewal.
+//! Tests that Secrets from `trimtab cert kubernetes` work when mounted, including after renewal.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use trimtab_tests::harness::Harness;
 
 use crate::process::{TRIMTAB, run, trimtab};
 
-/// Writes the files of a Secret, as the kubelet does.
+/// Writes a Secret's files to `directory`, as the kubelet does.
 fn mount(secret: &Value, directory: &Path) -> String {
     fs::create_dir_all(directory).unwrap();
     for (name, contents) in secret["stringData"].as_object().unwrap() {
@@ -19,7 +19,7 @@ fn mount(secret: &Value, directory: &Path) -> String {
 }
 
 #[test]
-fn secrets_have_no_key_of_the_ca_and_renewed_ones_work_with_the_old() {
+fn secrets_omit_ca_key_and_stay_compatible_after_renewal() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
     let certs = path("certs").to_str().unwrap().to_owned();
@@ -60,12 +60,12 @@ fn secrets_have_no_key_of_the_ca_and_renewed_ones_work_with_the_old() {
         assert_eq!(status.code, Some(0), "{}", status.stderr);
     }
 
-    // A new CA would cut the running replicas off.
+    // The command must not generate a new CA, which the running replicas wouldn't trust.
     fs::remove_dir_all(path("certs/ca")).unwrap();
     let rejected = run(&command);
     assert_eq!((rejected.code, &*rejected.stdout), (Some(1), ""));
     assert!(
-        rejected.stderr.contains("its CA is not in"),
+        rejected.stderr.contains("its CA is missing from"),
         "{}",
         rejected.stderr
     );

@@ -1,12 +1,11 @@
-//! Deployers change only their own services, and backup jobs only save snapshots.
+//! Tests that deployers can only change their own services and backup jobs can only save snapshots.
 
 use trimtab_tests::process::Process;
 use trimtab_tests::registry::Registry;
 
 use super::start_secure;
 
-/// Runs a command line with the certificate of a role, checks its exit code, and returns its
-/// stderr.
+/// Runs a command line as `role`, asserts its exit code and returns its stderr.
 #[track_caller]
 fn expect(registry: &Registry, role: &str, code: i32, line: &str) -> String {
     let done = registry.run_as(role, &Vec::from_iter(line.split(' ')));
@@ -15,7 +14,7 @@ fn expect(registry: &Registry, role: &str, code: i32, line: &str) -> String {
 }
 
 #[test]
-fn deployer_changes_its_services_and_reaches_no_others() {
+fn deployer_can_only_change_its_own_services() {
     let registry = start_secure(&[]);
     let groups = ["v1", "v2", "v3"].into_iter();
     let groups = groups.flat_map(|group| [("cart", group), ("pay", group)]);
@@ -41,7 +40,7 @@ fn deployer_changes_its_services_and_reaches_no_others() {
         "teardown pay v3 --force",
         "rollout start cart=v2 pay=v2",
     ] {
-        rejected(line, "may change cart, not pay");
+        rejected(line, "can only change cart, not pay");
     }
     rejected("forget cart", "operator/NAME");
 
@@ -59,9 +58,9 @@ fn deployer_changes_its_services_and_reaches_no_others() {
         "switch cart v1",
         "rollout start cart v3 --replace",
     ] {
-        rejected(line, "not pay, which is in one rollout with cart");
+        rejected(line, "not pay, which shares a rollout with cart");
     }
-    // These leave the rollout alone.
+    // These changes are allowed because they don't affect the shared rollout.
     expect(
         &registry,
         "deployer/cart",
@@ -87,7 +86,7 @@ fn deployer_changes_its_services_and_reaches_no_others() {
         0,
         "rollout promote cart --all --force --no-wait",
     );
-    rejected("rollout abort cart", "in one rollout with cart");
+    rejected("rollout abort cart", "shares a rollout with cart");
     for line in [
         "rollback cart v2 --no-wait",
         "rollout start cart v3",
@@ -101,7 +100,7 @@ fn deployer_changes_its_services_and_reaches_no_others() {
 }
 
 #[test]
-fn only_an_operator_can_end_a_service_with_a_forced_teardown() {
+fn only_operator_can_delete_service_with_forced_teardown() {
     let registry = start_secure(&[]);
     let _instance = registry.register("cart", "v1", "a", "127.0.0.1:9001");
 
@@ -120,7 +119,7 @@ fn only_an_operator_can_end_a_service_with_a_forced_teardown() {
 }
 
 #[test]
-fn backup_job_saves_a_snapshot_and_does_nothing_else() {
+fn backup_role_can_only_save_snapshots() {
     let registry = start_secure(&[]);
     let file = registry.temp_path("registry.snap");
     let saved = registry.run_as("backup/cron", &["snapshot", "save", &file]);

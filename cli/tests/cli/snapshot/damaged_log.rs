@@ -1,4 +1,4 @@
-//! The log of a stopped replica is damaged.
+//! Tests salvaging a snapshot from a stopped replica with a corrupt log.
 
 use std::fs;
 
@@ -11,7 +11,7 @@ use crate::process::{TRIMTAB, run, start, start_registry};
 
 const SECTOR_BYTES: usize = 512;
 
-/// Registers instances, one in each record of the log.
+/// Registers one instance per port, each in its own log record.
 fn register(registry: &Registry, ports: std::ops::Range<u16>) {
     for port in ports {
         let (id, address) = (format!("instance-{port}"), format!("127.0.0.1:{port}"));
@@ -23,8 +23,7 @@ fn register(registry: &Registry, ports: std::ops::Range<u16>) {
     }
 }
 
-/// The path and content of the segment with the first record that has `text`, and the offset of
-/// that text.
+/// Finds the first log segment containing `text`, and returns its path, contents and match offset.
 fn find(data: &str, text: &str) -> (String, Vec<u8>, usize) {
     let segments = names(data)
         .into_iter()
@@ -41,7 +40,7 @@ fn find(data: &str, text: &str) -> (String, Vec<u8>, usize) {
 }
 
 #[test]
-fn zeros_at_the_end_of_the_log_are_reported_and_the_rest_can_be_restored() {
+fn zeroed_log_tail_is_reported_and_earlier_entries_are_restorable() {
     let mut registry = start_registry();
     register(&registry, 9001..9005);
     registry.kill(1);
@@ -72,7 +71,7 @@ fn zeros_at_the_end_of_the_log_are_reported_and_the_rest_can_be_restored() {
 }
 
 #[test]
-fn wrong_bit_in_an_entry_that_the_snapshot_covers_does_not_prevent_a_save() {
+fn bit_flip_in_snapshotted_entry_does_not_prevent_save() {
     let mut registry = Harness::replicas(1)
         .flags(&["--snapshot-count", "5"])
         .spawn(TRIMTAB);

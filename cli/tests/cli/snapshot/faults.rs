@@ -1,4 +1,4 @@
-//! Damaged snapshots, full disks and interrupted commands.
+//! Tests corrupt snapshots, full disks and interrupted commands.
 
 use std::fs;
 use std::path::Path;
@@ -9,10 +9,10 @@ use crate::process::{run, trimtab};
 
 /// An interrupted copy leaves truncated or missing files.
 #[test]
-fn incomplete_data_directory_is_refused_by_every_command_and_not_changed() {
+fn incomplete_data_directory_is_rejected_by_every_command_and_not_changed() {
     let (mut registry, held) = registry();
     drop(held);
-    // After a clean shutdown, a snapshot would make up for a damaged log.
+    // Kill the replica, because a clean shutdown writes a snapshot that would mask the log damage.
     registry.kill(1);
     let (data, copy) = (
         registry.data_dir(1).display().to_string(),
@@ -24,7 +24,7 @@ fn incomplete_data_directory_is_refused_by_every_command_and_not_changed() {
         names(&data).into_iter().map(read).collect()
     };
     let whole = files();
-    assert!(whole.len() >= 2, "there is a log and a snapshot");
+    assert!(whole.len() >= 2, "expected a log and a snapshot");
     let is_rejected = || {
         let left = files();
         for arguments in [
@@ -53,11 +53,11 @@ fn incomplete_data_directory_is_refused_by_every_command_and_not_changed() {
     }
     let inspected = json(&["snapshot", "inspect", "--data-dir", &data]);
     assert_eq!(inspected["instances"], 2);
-    assert!(files() == whole, "`inspect` changes no files");
+    assert!(files() == whole, "`inspect` should not modify any files");
 }
 
 #[test]
-fn damaged_snapshot_is_refused_with_the_damage() {
+fn damaged_snapshot_is_rejected_with_reason() {
     let (registry, _registered) = registry();
     let file = registry.temp_path("registry.snap");
     registry.json(&["snapshot", "save", &file]);
@@ -75,30 +75,29 @@ fn damaged_snapshot_is_refused_with_the_damage() {
         restored.stderr
     };
     let short = rejected(&whole[..whole.len() - 9]);
-    assert!(short.contains("it is damaged or incomplete"), "{short}");
+    assert!(short.contains("is damaged or incomplete"), "{short}");
     let mut flipped = whole.clone();
     flipped[whole.len() / 2] ^= 4;
     let flipped = rejected(&flipped);
-    assert!(flipped.contains("its checksum does not match"), "{flipped}");
+    assert!(flipped.contains("checksum mismatch"), "{flipped}");
     let long = rejected(&[&whole[..], b"x"].concat());
-    assert!(long.contains("it is damaged or incomplete"), "{long}");
+    assert!(long.contains("is damaged or incomplete"), "{long}");
     let foreign = rejected(b"#!/bin/sh");
-    assert!(foreign.contains("it is not a snapshot file"), "{foreign}");
+    assert!(foreign.contains("not a snapshot file"), "{foreign}");
     let missing = run(&["snapshot", "inspect", "no such file"]);
     assert!(
         missing
             .stderr
-            .contains("cannot read no such file: No such file")
+            .contains("failed to read no such file: No such file")
     );
 }
 
-/// Runs a command that cannot write files longer than this many blocks, as on a full disk. Returns
-/// its exit code and its stderr.
+/// Simulates a full disk by limiting file size to `blocks`. Returns the exit code and stderr.
 fn run_with_full_disk(blocks: u32, arguments: &[&str]) -> (Option<i32>, String) {
     run_limited(&format!("trap '' XFSZ; ulimit -f {blocks}"), arguments)
 }
 
-/// Runs `trimtab` after shell commands that set its limits. Returns its exit code and its stderr.
+/// Runs the shell commands in `limits` and then `trimtab`. Returns the exit code and stderr.
 fn run_limited(limits: &str, arguments: &[&str]) -> (Option<i32>, String) {
     let command = trimtab(arguments);
     let limit = format!("{limits}; exec \"$0\" \"$@\"");
@@ -129,7 +128,7 @@ fn full_disk_leaves_no_partial_file() {
     let (code, stderr) = run_with_full_disk(0, &save);
     assert_eq!(code, Some(1), "{stderr}");
     assert!(
-        stderr.contains(&format!("cannot write {file}: ")),
+        stderr.contains(&format!("failed to write {file}: ")),
         "{stderr}"
     );
     assert_eq!(names(&directory), [""; 0]);
@@ -149,7 +148,7 @@ fn full_disk_leaves_no_partial_file() {
 }
 
 #[test]
-fn interrupted_restore_is_not_taken_for_a_replica() {
+fn interrupted_restore_is_not_mistaken_for_replica_data() {
     let (registry, _registered) = registry();
     let file = registry.temp_path("registry.snap");
     registry.json(&["snapshot", "save", &file]);
@@ -174,11 +173,11 @@ fn interrupted_restore_is_not_taken_for_a_replica() {
     );
 }
 
-/// A part of the error message for a directory with an unfinished restore.
-const INTERRUPTED: &str = "If `trimtab snapshot restore` was interrupted, remove the directory";
+/// Part of the error for a directory that contains an unfinished restore.
+const INTERRUPTED: &str = "If `trimtab snapshot restore` was interrupted, delete the directory";
 
-/// The kernel kills a process that writes beyond its limit for the size of a file. So each limit
-/// ends the restore at another write, whatever the speed of the machine is.
+/// The kernel kills a process that exceeds its file size limit, so each limit deterministically
+/// interrupts the restore at a different write.
 #[test]
 fn killed_restore_is_complete_or_reported_as_interrupted() {
     let (registry, _registered) = registry();
@@ -194,12 +193,12 @@ fn killed_restore_is_complete_or_reported_as_interrupted() {
             assert_eq!(looked.json()["instances"], saved["instances"]);
             continue;
         }
-        assert_eq!(code, None, "a signal must end it: {stderr}");
+        assert_eq!(code, None, "restore should be killed by a signal: {stderr}");
         if looked.stderr.contains(INTERRUPTED) {
             interrupted += 1;
         } else {
-            assert!(looked.stderr.contains("there is no "), "{}", looked.stderr);
+            assert!(looked.stderr.contains("no log found"), "{}", looked.stderr);
         }
     }
-    assert!(interrupted > 0, "no restore was killed while it wrote");
+    assert!(interrupted > 0, "no restore was killed mid-write");
 }

@@ -1,4 +1,4 @@
-//! Snapshots through pipes and links, and on a new volume.
+//! Tests snapshots with pipes, symlinks and freshly formatted volumes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -8,11 +8,11 @@ use super::{json, names, registry};
 use crate::process::trimtab;
 
 #[test]
-fn snapshot_goes_to_stdout_and_comes_from_stdin() {
+fn snapshot_round_trips_through_stdout_and_stdin() {
     let (registry, _registered) = registry();
     let (directory, link) = (registry.temp_path("work"), registry.temp_path("stdout"));
     fs::create_dir(&directory).unwrap();
-    // As /dev/stdout is. A fault must not replace that of the machine.
+    // Use a private equivalent of `/dev/stdout`, so that a bug can't overwrite the real symlink.
     symlink("/dev/fd/1", &link).unwrap();
     for (number, target) in [&["-"][..], &[&link], &[&link, "--force"]]
         .into_iter()
@@ -38,7 +38,7 @@ fn snapshot_goes_to_stdout_and_comes_from_stdin() {
 }
 
 #[test]
-fn force_writes_through_a_link() {
+fn force_writes_through_symlink() {
     let (registry, _registered) = registry();
     let (link, file) = (
         registry.temp_path("latest"),
@@ -53,7 +53,7 @@ fn force_writes_through_a_link() {
     assert!(Path::new(&link).is_symlink());
     assert_eq!(json(&["snapshot", "inspect", &file])["instances"], 2);
 
-    // A pipe that is not stdout.
+    // Pipes other than stdout work too.
     let pipe = registry.temp_path("stderr");
     symlink("/dev/fd/2", &pipe).unwrap();
     let save = [

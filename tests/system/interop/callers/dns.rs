@@ -1,5 +1,5 @@
-//! A caller that uses only DNS. It runs `dig`, and calls the first address of each answer over
-//! HTTP/1.1.
+//! A DNS-only caller, which runs `dig` and sends an HTTP/1.1 request to the first address in each
+//! response.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -16,16 +16,16 @@ use crate::callers::{RATE, TestEnv};
 use crate::instances::SERVICE;
 use crate::requests::{Call, Requests, now};
 
-/// The number of queries that one `dig` process sends, one after another.
+/// Number of sequential queries per `dig` invocation.
 const BATCH: u32 = 60;
 
-/// On a busy machine, one thread would make few calls a second.
+/// Batches are split across threads, because one thread can't sustain the rate on a busy machine.
 const REQUESTS_PER_THREAD: usize = 10;
 
-/// The time limit for the answer to a call. On loopback, no successful call takes this long.
+/// Request timeout, far longer than any successful loopback request takes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running DNS caller. It stops when this is dropped.
+/// A DNS caller that runs until dropped.
 pub(crate) struct DnsCaller {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -35,15 +35,14 @@ pub(crate) struct DnsCaller {
 struct Resolver {
     dig: PathBuf,
     queries: PathBuf,
-    /// The DNS addresses of the replicas. The first one gets the queries. If it does not answer, it
-    /// moves to the end.
+    /// The replicas' DNS addresses. Queries go to the first, which is rotated to the back if it
+    /// doesn't respond.
     servers: Vec<String>,
-    /// The addresses from the last answers. The caller uses them while no replica answers.
-    /// Resolvers that serve stale answers do the same.
+    /// The last resolved addresses, reused when no replica responds, like a serve-stale resolver.
     last: Vec<String>,
 }
 
-/// Starts a caller that adds its calls to `requests`.
+/// Starts a caller that records its results in `requests`.
 pub(crate) fn start(test_env: &TestEnv<'_>, requests: &Requests) -> DnsCaller {
     let queries = test_env.directory.join("questions");
     let text = format!("{SERVICE}.trimtab. A\n").repeat(BATCH as usize);
@@ -59,7 +58,7 @@ pub(crate) fn start(test_env: &TestEnv<'_>, requests: &Requests) -> DnsCaller {
     let thread = std::thread::spawn(move || {
         while !is_over.load(Ordering::Relaxed) {
             let next = Instant::now() + Duration::from_secs(1) * BATCH / RATE;
-            // A call begins with its query, because the answer chooses the instance.
+            // Time each request from its DNS query, since that's when the instance is chosen.
             let started_at = now();
             let addresses = resolver.query();
             std::thread::scope(|scope| {
@@ -80,7 +79,7 @@ pub(crate) fn start(test_env: &TestEnv<'_>, requests: &Requests) -> DnsCaller {
 }
 
 impl Resolver {
-    /// Sends [`BATCH`] queries, and returns the first address of each answer.
+    /// Sends [`BATCH`] queries and returns the first address in each response.
     fn query(&mut self) -> Vec<String> {
         for _ in 0..self.servers.len() {
             let responses = self.query_first_server();
@@ -108,8 +107,8 @@ impl Resolver {
         dig.arg(&self.queries);
         let output = dig.output().expect("dig starts").stdout;
         let output = String::from_utf8_lossy(&output);
-        // `dig` prints each query before its answers. An answer has a name, TTL, class, type and
-        // address.
+        // `dig` prints each question after a semicolon, followed by one record per line: name, TTL,
+        // class, type and address.
         let responses = output.split(';').filter_map(|response| {
             let mut lines = response.lines().skip(1);
             lines.find_map(|line| line.split_once("\tA\t"))
@@ -153,7 +152,7 @@ impl Drop for DnsCaller {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // If the thread has panicked, its message is already on stderr.
+            // Any panic has already been printed to stderr.
             let _ = thread.join();
         }
     }

@@ -1,4 +1,4 @@
-//! An Envoy as an edge proxy. Its only configuration is the output of `trimtab xds bootstrap`.
+//! Runs Envoy as an edge proxy, configured by `trimtab xds bootstrap`.
 
 use std::net::{SocketAddr, TcpStream};
 
@@ -18,19 +18,19 @@ pub(crate) struct Edge {
 }
 
 impl Edge {
-    /// Starts an Envoy, and waits until it accepts connections.
+    /// Starts Envoy and waits until it accepts connections.
     pub(crate) fn start(test_env: &TestEnv<'_>, name: &str) -> Self {
         Edge::start_with(test_env, name, &[SERVICE])
     }
 
-    /// As [`Edge::start`], with these further arguments of `trimtab xds bootstrap`.
+    /// Like [`Edge::start`], but passes `flags` to `trimtab xds bootstrap`.
     pub(crate) fn start_with(test_env: &TestEnv<'_>, name: &str, flags: &[&str]) -> Self {
         let address = unused_address().to_string();
         let process = run(test_env, name, &address, flags);
         Edge::listening(address, process)
     }
 
-    /// As [`Edge::start_with`], with a user's own listener, as in docs/guides/envoy.md.
+    /// Like [`Edge::start_with`], but with a custom listener as described in docs/guides/envoy.md.
     pub(crate) fn with_own_listener(test_env: &TestEnv<'_>, name: &str, flags: &[&str]) -> Self {
         let address = unused_address();
         let arguments = [&["xds", "bootstrap", "--for", "envoy"], flags].concat();
@@ -50,7 +50,7 @@ impl Edge {
         &self.address
     }
 
-    /// The most memory that it has had so far.
+    /// Returns Envoy's peak resident memory.
     pub(crate) fn memory_bytes(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id()));
         let status = status.expect("a running process");
@@ -65,13 +65,13 @@ impl Edge {
                 .expect("a number")
     }
 
-    /// The address as a URL, for HTTP/1.1 calls.
+    /// Returns the listener's `http://` URL.
     pub(crate) fn http(&self) -> String {
         format!("http://{}", self.address)
     }
 }
 
-/// Starts an Envoy that listens on `address`. Does not wait for it.
+/// Starts Envoy on `address` without waiting for it to listen.
 pub(crate) fn run(test_env: &TestEnv<'_>, name: &str, address: &str, flags: &[&str]) -> Process {
     let arguments = ["xds", "bootstrap", "--for", "envoy", "--listen", address];
     let arguments = [&arguments, flags].concat();
@@ -104,7 +104,7 @@ fn envoy(test_env: &TestEnv<'_>, name: &str, bootstrap: &str) -> Process {
     std::fs::write(&path, bootstrap).expect("written");
     let mut envoy = command(&test_env.installs.envoy);
     envoy.arg("--config-path").arg(path);
-    // One worker thread, because the other clients run on the same two cores.
+    // Use a single worker, since Envoy shares two cores with the other clients.
     envoy.args([
         "--disable-hot-restart",
         "--concurrency",

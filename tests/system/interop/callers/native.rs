@@ -1,4 +1,4 @@
-//! Callers that use the client crate of Trimtab.
+//! Callers built on the Trimtab client crate.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
@@ -23,13 +23,13 @@ use crate::callers::probe::{Request, Setup};
 use crate::instances::SERVICE;
 use crate::requests::{Call, Requests, now};
 
-/// A probe uses the value of this header as the [`StickyKey`] of the call.
+/// Header whose value the probe uses as the request's [`StickyKey`].
 const STICKY_KEY_HEADER: &str = "test-sticky-key";
 
-/// A running caller. It stops when this is dropped.
+/// A caller that runs until dropped.
 pub(crate) struct Native(Option<Runtime>);
 
-/// Starts a caller that adds its calls to `requests`.
+/// Starts a caller that records its results in `requests`.
 pub(crate) fn start(endpoints: &str, requests: &Requests) -> Native {
     let runtime = runtime();
     runtime.spawn(call_steadily(endpoints.to_owned(), requests.clone()));
@@ -73,7 +73,7 @@ fn ended(started_at: f64, reply: &Result<Response<GetItemResponse>, Status>) -> 
     }
 }
 
-/// The client of a probe.
+/// An in-process probe that uses the client crate.
 pub(crate) struct NativeProbe {
     balancer: Balancer,
     sender: Sender<Call>,
@@ -137,15 +137,15 @@ impl NativeProbe {
         self.runtime.spawn(async move {
             let started_at = now();
             let response = catalog.get_item(GetItemRequest::default()).await;
-            // This fails if the scenario has ended.
+            // The receiver is gone if the scenario has already finished.
             let _ = sender.send(ended(started_at, &response));
         });
     }
 
-    /// Waits until any call has ended.
+    /// Waits for any in-flight request to complete.
     pub(crate) fn next_completed(&self) -> Call {
         let ended = self.ends.lock().recv_timeout(WAIT_TIMEOUT);
-        ended.expect("the end of a call")
+        ended.expect("a completed request")
     }
 }
 

@@ -1,11 +1,11 @@
-//! A caller that sends HTTP/1 requests byte for byte, each on its own connection.
+//! Sends raw HTTP/1 requests, one per connection.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
 use trimtab_tests::eventually::WAIT_TIMEOUT;
 
-/// A response, read up to the end of its headers.
+/// A response whose body hasn't been read yet.
 #[derive(Debug)]
 pub(crate) struct Response {
     pub(crate) status: u16,
@@ -50,7 +50,7 @@ impl Response {
         Some(value)
     }
 
-    /// The release that answered, or else the status.
+    /// Returns the release that served the request, or the status code if none did.
     pub(crate) fn outcome(&self) -> String {
         let release = self.header("demo-release");
         release.map_or_else(|| self.status.to_string(), str::to_owned)

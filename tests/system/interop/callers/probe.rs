@@ -1,4 +1,4 @@
-//! A caller that calls only when a scenario asks for it. It calls by gRPC, also through Envoy.
+//! Callers that send gRPC requests on demand, either directly or through Envoy.
 
 use std::collections::VecDeque;
 use std::iter;
@@ -27,31 +27,30 @@ const JAVASCRIPT: &str = concat!(
     "/../tests/system/interop/callers/probe.js"
 );
 
-/// The settings of a probe.
+/// Probe configuration.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Setup<'a> {
-    /// `SERVICE` or `GROUP.SERVICE`. Through Envoy, it is the authority.
+    /// `SERVICE` or `GROUP.SERVICE`. Sent as the authority when going through Envoy.
     pub(crate) target: &'a str,
-    /// The zone of the caller. Empty: it has none.
+    /// The caller's zone, or empty for none.
     pub(crate) zone: &'a str,
-    /// The release of the caller, as `SERVICE/GROUP`.
+    /// The caller's own release, as `SERVICE/GROUP`.
     pub(crate) part_of: Option<&'a str>,
-    /// Further arguments of `trimtab xds bootstrap --for envoy`.
+    /// Extra arguments for `trimtab xds bootstrap --for envoy`.
     pub(crate) envoy_flags: &'a [&'a str],
-    /// If not empty, a gRPC client runs below `trimtab run` with these flags, and gets no bootstrap
-    /// file.
+    /// Flags for `trimtab run`. If set, the gRPC client runs under it, with no bootstrap file.
     pub(crate) run_flags: &'a [&'a str],
 }
 
-/// What a probe sends.
+/// A request for a probe to send.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Request {
     pub(crate) headers: Vec<(String, String)>,
-    /// `None`: the method `GetItem`.
+    /// Defaults to the `GetItem` method.
     pub(crate) path: Option<String>,
 }
 
-/// A running probe. It stops when this is dropped.
+/// A probe that runs until dropped.
 pub(crate) struct Probe {
     pub(crate) kind: Kind,
     client: Client,
@@ -60,12 +59,12 @@ pub(crate) struct Probe {
 
 enum Client {
     Native(NativeProbe),
-    /// Reads a line of JSON for each request, and prints one for each completed call.
+    /// A subprocess that reads requests and prints results as JSON lines.
     Program(Process),
 }
 
 impl Setup<'_> {
-    /// The arguments of `trimtab xds bootstrap` for each kind of client.
+    /// Returns the `trimtab xds bootstrap` arguments common to all clients.
     pub(super) fn bootstrap_flags(&self) -> Vec<&str> {
         let mut flags = vec!["--zone", self.zone];
         if let Some(release) = self.part_of {
@@ -97,7 +96,7 @@ impl Request {
 }
 
 impl Probe {
-    /// Starts a probe. A gRPC client connects at its start, as those of the docs do.
+    /// Starts a probe. gRPC clients connect eagerly, as the docs recommend.
     pub(crate) fn start(kind: Kind, test_env: &TestEnv<'_>, setup: &Setup<'_>) -> Self {
         static STARTED: AtomicUsize = AtomicUsize::new(0);
         let name = format!("{kind}-{}", STARTED.fetch_add(1, Ordering::Relaxed));
@@ -115,7 +114,7 @@ impl Probe {
         let mut edge = None;
         let client = match kind {
             Kind::Crate => Client::Native(NativeProbe::start(test_env.registry, setup)),
-            Kind::GrpcioWithKeepalive => panic!("only a steady caller has a keepalive"),
+            Kind::GrpcioWithKeepalive => panic!("probes don't support keepalive"),
             Kind::Grpcio => {
                 python.args([PYTHON, &target]);
                 start(python, Some(bootstrap(test_env, &name, &flags)))
@@ -157,12 +156,12 @@ impl Probe {
         self.begin(request)()
     }
 
-    /// Makes calls one after another.
+    /// Sends `count` requests sequentially.
     pub(crate) fn requests(&self, count: usize, request: &Request) -> Vec<Call> {
         self.concurrent_requests(count, 1, request)
     }
 
-    /// Makes calls, of which `concurrency` are in flight. Returns them in the order of their ends.
+    /// Sends `count` requests, `concurrency` at a time. Returns the results in completion order.
     pub(crate) fn concurrent_requests(
         &self,
         count: usize,
@@ -179,7 +178,7 @@ impl Probe {
         requests
     }
 
-    /// Begins a call. The result waits until any call has ended.
+    /// Starts a request and returns a closure that waits for any in-flight request to complete.
     fn begin<'a>(&'a self, request: &'a Request) -> Box<dyn FnOnce() -> Call + 'a> {
         match &self.client {
             Client::Native(native) => {
@@ -194,7 +193,7 @@ impl Probe {
     }
 }
 
-/// The probe listens on no port, so its instance never becomes ready.
+/// Wraps a command in `trimtab run`. Probes don't listen, so the instance never becomes ready.
 fn under_run(program: &Command, name: &str, flags: &[&str]) -> Command {
     let mut run = command(TRIMTAB);
     run.args(["run", "--start-timeout=10m", "--id", name])

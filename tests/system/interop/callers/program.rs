@@ -1,4 +1,4 @@
-//! Callers that run as separate programs. They print a line of JSON for each call.
+//! Callers that run as subprocesses and print one JSON line per request.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,7 +10,7 @@ use crate::callers::{Kind, RATE, TestEnv};
 use crate::instances::SERVICE;
 use crate::requests::Requests;
 
-/// The Python caller of `trimtab demo`.
+/// A Python caller for the demo service.
 const PYTHON: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../tests/system/interop/callers/caller.py"
@@ -24,10 +24,10 @@ const JAVASCRIPT: &str = concat!(
     "/../tests/system/interop/callers/caller.js"
 );
 
-/// With these options, a JVM that runs for a minute needs less CPU time.
+/// Options that reduce CPU usage for short-lived JVMs.
 pub(crate) const JVM_OPTIONS: [&str; 2] = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"];
 
-/// The environment variable with the path of gRPC's bootstrap file.
+/// Environment variable that points gRPC to its bootstrap file.
 pub(super) const BOOTSTRAP_VARIABLE: &str = "GRPC_XDS_BOOTSTRAP";
 
 /// Starts a Python caller that connects to the registry over xDS.
@@ -41,7 +41,7 @@ pub(crate) fn grpcio(test_env: &TestEnv<'_>, requests: &Requests) -> Process {
     )
 }
 
-/// The same with gRPC's keepalive, which finds an instance that hangs.
+/// Like [`grpcio`], but enables gRPC keepalives to detect hung instances.
 pub(crate) fn grpcio_with_keepalive(test_env: &TestEnv<'_>, requests: &Requests) -> Process {
     let mut python = command(&test_env.installs.python);
     python.args([
@@ -54,8 +54,7 @@ pub(crate) fn grpcio_with_keepalive(test_env: &TestEnv<'_>, requests: &Requests)
     start(test_env, "grpcio-with-keepalive", python, requests)
 }
 
-/// Starts a Node.js caller that connects to the registry over xDS. `xds_client` is the package with
-/// its xDS client.
+/// Starts a Node.js caller that connects to the registry using the npm package `xds_client`.
 pub(crate) fn grpc_js(test_env: &TestEnv<'_>, xds_client: &str, requests: &Requests) -> Process {
     let mut node = command(&test_env.installs.node);
     let rate = RATE.to_string();
@@ -64,7 +63,7 @@ pub(crate) fn grpc_js(test_env: &TestEnv<'_>, xds_client: &str, requests: &Reque
     start(test_env, &xds_client.replace('/', "-"), node, requests)
 }
 
-/// The probe for Go or Java.
+/// Returns the command for the Go or Java probe.
 pub(super) fn compiled_probe(
     kind: Kind,
     test_env: &TestEnv<'_>,
@@ -88,8 +87,8 @@ pub(super) fn compiled_probe(
     probe
 }
 
-/// Starts the Python caller. `target` is an `xds:` name, an address for gRPC, or a URL for
-/// HTTP/1.1. `rate` is the number of calls per second.
+/// Starts the Python caller at `rate` requests per second. `target` is an `xds:` name, a gRPC
+/// address or an HTTP/1.1 URL.
 pub(crate) fn python(
     test_env: &TestEnv<'_>,
     name: &str,
@@ -102,7 +101,7 @@ pub(crate) fn python(
     start(test_env, name, python, requests)
 }
 
-/// Starts a Python caller that gives up each call after a second.
+/// Starts a Python caller with a one-second request timeout.
 pub(crate) fn impatient(test_env: &TestEnv<'_>, target: &str) -> Process {
     let mut python = command(&test_env.installs.python);
     python.args([IMPATIENT, target]);

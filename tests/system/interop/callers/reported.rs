@@ -1,7 +1,7 @@
-//! Reads the calls that callers have reported to a registry with one replica.
+//! Reads load reports from a single-replica registry.
 //!
-//! `status` has only the last 10 seconds, so its counts depend on the speed of the machine. These
-//! are the totals since the start, from which rollouts take their intervals.
+//! `status` only covers the last 10 seconds, which makes its counts timing-dependent. This module
+//! reads the cumulative totals that rollouts use instead.
 
 use std::fmt::Debug;
 
@@ -19,7 +19,7 @@ use trimtab_tests::eventually::{WAIT_TIMEOUT, wait_at_most};
 
 use crate::fixture::Fixture;
 
-/// The reports about one service.
+/// A reader for one service's load reports.
 pub(crate) struct LoadReports {
     runtime: Handle,
     replica: PeerClient<Channel>,
@@ -50,17 +50,17 @@ impl LoadReports {
         }
     }
 
-    /// The calls to a group that followed the weights, with their methods.
+    /// Returns the traffic routed to `group` by weight, including per-method counts.
     pub(crate) fn group(&self, group: &str) -> LoadTotals {
         self.find(group, "")
     }
 
-    /// The counters of a group.
+    /// Returns the group's request counters.
     pub(crate) fn totals(&self, group: &str) -> RequestTotals {
         self.group(group).totals.unwrap_or_default()
     }
 
-    /// The failed calls of one instance.
+    /// Returns an instance's error count.
     pub(crate) fn errors_of(&self, group: &str, instance: &str) -> u64 {
         self.find(group, instance).totals.unwrap_or_default().errors
     }
@@ -69,7 +69,7 @@ impl LoadReports {
         let mut replica = self.replica.clone();
         let response = self.runtime.block_on(replica.query(self.request.clone()));
         let Some(Answer::Load(load)) = response.expect("an answer").into_inner().answer else {
-            panic!("the answer has no totals")
+            panic!("expected a load response")
         };
         let mut rows = load
             .services
@@ -80,10 +80,11 @@ impl LoadReports {
     }
 }
 
-/// Waits until `read` returns `expected`, because reports come about once a second.
+/// Polls until `read` returns `expected`, since load reports only arrive about once a second.
 ///
 /// # Panics
-/// After [`WAIT_TIMEOUT`], with both values.
+///
+/// Panics if the values still differ after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub(crate) fn assert_eventually_eq<T: Debug + PartialEq>(
     what: &str,

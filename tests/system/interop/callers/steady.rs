@@ -1,4 +1,4 @@
-//! Lets the probe for Go or Java call at a steady rate.
+//! Drives the Go or Java probe at a constant request rate.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use crate::requests::Requests;
 
 const IN_FLIGHT_MAX: usize = 256;
 
-/// A running caller. When this is dropped, it waits for its calls, and panics if one does not end.
+/// A running caller. On drop, waits for in-flight requests and panics if any of them hang.
 pub(super) struct SteadyCaller {
     kind: Kind,
     in_flight: Arc<AtomicUsize>,
@@ -60,7 +60,7 @@ impl Drop for SteadyCaller {
         if !thread::panicking() {
             let in_flight = || self.in_flight.load(Ordering::SeqCst);
             wait_at_most(WAIT_TIMEOUT, || (in_flight() == 0).then_some(()));
-            assert_eq!(in_flight(), 0, "calls of {} did not end", self.kind);
+            assert_eq!(in_flight(), 0, "{} has hung requests", self.kind);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The registry reads the counts of the standard exporters, and a rollout acts on them.
+//! Tests rollouts driven by instance metrics scraped from standard exporters.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,9 +18,9 @@ use crate::installs::Installs;
 use crate::instances::SERVICE;
 
 const COUNTER: &str = r#"orders_total{result="declined"}"#;
-const FROM_METRICS: &str = "from the metrics of the instances";
+const FROM_METRICS: &str = "Based on instance metrics";
 
-/// Callers by DNS report nothing, so the metrics are the only evidence.
+/// DNS callers don't send load reports, so the rollout relies entirely on instance metrics.
 pub(crate) fn with_dns_callers(installs: &Installs, directory: &Path) {
     let fixture = Fixture::single(directory);
     let (_v1, address) = start_shop(&fixture, installs, "v1", ["http", "works"]);
@@ -31,13 +31,13 @@ pub(crate) fn with_dns_callers(installs: &Installs, directory: &Path) {
         assert_eq!(plain::send(&address, request).status, 200);
     }
     let counts = [
-        ("served calls", "30"),
+        ("served requests", "30"),
         ("routes", "1"),
-        ("outgoing HTTP calls", "60"),
+        ("outgoing HTTP requests", "60"),
         (COUNTER, "10"),
     ];
     assert_found(&fixture, counts);
-    // It ends with an error, because the service has no caller yet.
+    // Ignore the exit code: `check` fails because the service has no callers yet.
     let screen = fixture
         .registry
         .run(&["check", SERVICE, "--instance", "v1"])
@@ -59,14 +59,14 @@ pub(crate) fn with_dns_callers(installs: &Installs, directory: &Path) {
     assert!(reason.ends_with(FROM_METRICS), "{reason}");
 }
 
-/// gRPC clients report calls and failures, and the metrics add the latencies.
+/// gRPC clients report request and error counts, and instance metrics supply the latency.
 pub(crate) fn healthy_with_grpcio(installs: &Installs, directory: &Path) {
     let mut fixture = Fixture::single(directory);
     let _shops = ["v1", "v2"].map(|group| start_shop(&fixture, installs, group, ["grpc", "works"]));
 
     let probe = Probe::start(Kind::Grpcio, &fixture.test_env(installs), &Setup::default());
     probe.requests(30, &Request::default());
-    assert_found(&fixture, [("served calls", "30"), ("routes", "1")]);
+    assert_found(&fixture, [("served requests", "30"), ("routes", "1")]);
     drop(probe);
 
     fixture.call(&[Kind::Grpcio], installs);
@@ -86,14 +86,14 @@ pub(crate) fn healthy_with_grpcio(installs: &Installs, directory: &Path) {
     for name in ["traffic", "error-rate", "success-rate"] {
         assert_eq!(signal(name).verdict(), SignalVerdict::Pass, "{signals:?}");
     }
-    // The plan ignores the latency, because it would measure the machine. Its values are there.
+    // The plan ignores latency, which depends on machine load, but it should still be measured.
     let latency = signal("latency");
     let mean = latency.metrics.iter().find(|metric| metric.name == "mean");
     assert!(mean.is_some_and(|mean| mean.canary() > 0.0), "{latency:?}");
 }
 
-/// Starts `shop.go` as the only instance of a group, and returns it with its address. Its id is the
-/// name of the group.
+/// Starts `shop.go` as the group's only instance, with the group name as its ID. Returns the
+/// process and its address.
 fn start_shop(
     fixture: &Fixture,
     installs: &Installs,
@@ -115,8 +115,8 @@ fn start_shop(
     (process, address)
 }
 
-/// Asserts the values that `check` finds at v1. An exporter counts a call shortly after
-/// its response.
+/// Asserts the metric values that `trimtab check` reports for v1. Retries, because exporters count
+/// a request slightly after responding to it.
 #[track_caller]
 fn assert_found<const N: usize>(fixture: &Fixture, expected: [(&str, &str); N]) {
     let expected = BTreeMap::from(expected.map(|(name, value)| (name, Value::from(value))));

@@ -1,4 +1,4 @@
-//! Each client calls a dark release by its name, `GROUP.SERVICE`.
+//! Tests that every client can address a dark release directly as `GROUP.SERVICE`.
 
 use std::path::Path;
 
@@ -20,9 +20,13 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         ..Setup::default()
     };
     let probes = Probe::start_each(&Kind::CLIENTS, &fixture.test_env(installs), &setup);
-    table::row("calls to a dark release by its name", &probes, |probe| {
-        let requests = probe.requests(REQUESTS, &Request::default());
-        let hits = requests.iter().filter(|call| call.is_to("v2")).count();
-        Cell::new(format!("{hits} of {REQUESTS}"), hits == REQUESTS)
-    });
+    table::row(
+        "requests that reach a dark release by name",
+        &probes,
+        |probe| {
+            let requests = probe.requests(REQUESTS, &Request::default());
+            let hits = requests.iter().filter(|call| call.is_to("v2")).count();
+            Cell::new(format!("{hits} of {REQUESTS}"), hits == REQUESTS)
+        },
+    );
 }

@@ -1,5 +1,5 @@
-//! All kinds of callers call one service at the same time, while its releases, instances and
-//! replicas change. Each row of the table is a check.
+//! Sends traffic from every client to one service while its releases, instances and replicas
+//! change. Each check adds a row to the conformance table.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -16,10 +16,10 @@ use crate::installs::Installs;
 use crate::requests::{Call, now};
 use crate::table::{self, Cell};
 
-/// The number of switches, and the number of releases that are added and torn down.
+/// Number of rounds in the switch and release churn checks.
 const ITERATIONS: usize = 20;
 
-/// How long the calls continue without a quorum, and then without any replica.
+/// How long the quorum loss and the full registry outage each last.
 const OUTAGE_DURATION: Duration = Duration::from_secs(2);
 
 pub(crate) fn run(installs: &Installs, directory: &Path) {
@@ -34,8 +34,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     }
     fixture.call(&Kind::ALL, installs);
     shares(&fixture);
-    // Stop the DNS caller. With it, the drain of each release would wait 5 seconds for the TTL of
-    // earlier answers.
+    // With a DNS caller running, every drain would have to wait out the 5-second TTL.
     fixture.stop_callers(Kind::Dns);
     switches(&fixture);
     release_churn(&mut fixture);
@@ -46,7 +45,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     replica_outage(&mut fixture);
 }
 
-/// Release v2 gets 1%, 5%, 50% and then 100% of the calls.
+/// Shifts 1%, 5%, 50% and then 100% of traffic to v2.
 fn shares(fixture: &Fixture) {
     for percent in [1, 5, 50, 100] {
         fixture
@@ -54,16 +53,15 @@ fn shares(fixture: &Fixture) {
             .weights(&[("v1", 100 - percent), ("v2", percent)]);
         let since = soon();
         let share = f64::from(percent) / 100.0;
-        let what = &format!("calls to a release with {percent} %");
+        let what = &format!("traffic to a release weighted {percent}%");
         table::row(what, &fixture.callers, |caller| {
-            let requests = enough(caller, since, share);
+            let requests = wait_for_sample(caller, since, share);
             share_cell(&requests, share, |call| call.is_to("v2"))
         });
     }
 }
 
-/// Switches between v1 and v2. Each switch starts as soon as all callers have applied the switch
-/// before it.
+/// Switches back and forth between v1 and v2 as fast as the callers converge.
 fn switches(fixture: &Fixture) {
     let started_at = now();
     let mut latest: HashMap<Kind, f64> = HashMap::new();
@@ -79,20 +77,18 @@ fn switches(fixture: &Fixture) {
         }
     }
     failures(
-        &format!("failed in {ITERATIONS} switches"),
+        &format!("errors during {ITERATIONS} switches"),
         &fixture.callers,
         started_at,
     );
-    // A client may apply a change after its ack. There is no limit for this delay, so the check
-    // always passes.
-    let what = "last call to the old release after all have confirmed, at worst";
+    // This row is informational: nothing bounds the delay between acking a change and applying it.
+    let what = "longest time the old release received traffic after all acks";
     table::row(what, &fixture.callers, |caller| {
         Cell::new(format!("{:.0} ms", latest[&caller.kind] * 1_000.0), true)
     });
 }
 
-/// Each new release starts without weight, gets half of the calls, loses them again, and is torn
-/// down.
+/// Repeatedly starts a release, sends it half the traffic, switches back and tears it down.
 fn release_churn(fixture: &mut Fixture) {
     fixture.admin.switch("v1");
     let started_at = now();
@@ -103,27 +99,26 @@ fn release_churn(fixture: &mut Fixture) {
         fixture.admin.switch("v1");
         fixture.admin.tear_down(&group);
     }
-    // The last instance of a release waits up to 5 seconds. The releases wait at the same time.
+    // A release's last instance takes up to 5 seconds to exit, so wait for them all at the end.
     for time in 1..=ITERATIONS {
         fixture.instances.wait_for_exit(&format!("r{time}-1"));
     }
     failures(
-        &format!("failed while {ITERATIONS} releases came and went"),
+        &format!("errors while deploying and tearing down {ITERATIONS} releases"),
         &fixture.callers,
         started_at,
     );
 }
 
-/// Release v1 has two instances. One gets three times the capacity of the other.
+/// Gives one of v1's two instances three times the other's capacity.
 fn capacity(fixture: &Fixture) {
-    // By default, the client crate prefers the less loaded instance. Then the shares differ from
-    // the capacity.
+    // The default least-loaded policy doesn't split traffic in exact proportion to capacity.
     fixture.admin.use_round_robin();
     fixture.admin.adjust("v1-1", Adjustment::Capacity(300));
     let since = soon();
-    let what = "calls to an instance with 3 of 4 parts of the capacity";
+    let what = "traffic to an instance with 75% of the capacity";
     table::row(what, &fixture.callers, |caller| {
-        let requests = enough(caller, since, 0.75);
+        let requests = wait_for_sample(caller, since, 0.75);
         share_cell(&requests, 0.75, |call| {
             call.instance.as_deref() == Some("v1-1")
         })
@@ -140,20 +135,20 @@ fn draining(fixture: &Fixture) {
         });
     }
     failures(
-        "failed while an instance drained",
+        "errors while draining an instance",
         &fixture.callers,
         started_at,
     );
     fixture.admin.adjust("v1-1", Adjustment::Undrain);
 }
 
-/// Kills all instances of a release that gets half of the calls.
+/// Kills every instance of a release that's receiving half the traffic.
 fn release_outage(fixture: &mut Fixture) {
     fixture.admin.weights(&[("v1", 50), ("v2", 50)]);
     let started_at = now();
     fixture.instances.kill("v2-1");
     fixture.instances.kill("v2-2");
-    let what = "failed when all of a release with 50 % was killed";
+    let what = "errors after killing every instance of a release weighted 50%";
     table::row(what, &fixture.callers, |caller| {
         let last = fixture.wait_for_convergence(
             caller,
@@ -164,15 +159,14 @@ fn release_outage(fixture: &mut Fixture) {
         let failed = caller.requests.failures_since(started_at).len();
         Cell::new(format!("{failed} in {last:.1} s"), true)
     });
-    // The new instances have the ids of the killed ones, as after a restart by a supervisor. With
-    // new ids, less than half of the release would be READY for a moment. Then xDS and DNS would
-    // also return the killed instances.
+    // Reuse the instance IDs, as a supervisor would. With new IDs, less than half the release would
+    // briefly be ready, causing xDS and DNS to return the dead instances too.
     fixture.add("v2", "v2-1");
     fixture.add("v2", "v2-2");
 }
 
-/// Kills the leader, then a second replica, then all replicas. Switches the release after the first
-/// kill, and after the restart of all replicas.
+/// Kills the leader, then a second replica, then the last. Switches releases after losing the
+/// leader and again after restarting the cluster.
 fn replica_outage(fixture: &mut Fixture) {
     let all = fixture.registry.ids();
     let leader = fixture.admin.leader();
@@ -181,7 +175,7 @@ fn replica_outage(fixture: &mut Fixture) {
     fixture.admin.switch("v2");
     follow(fixture, "v2");
     failures(
-        "failed when the leader was killed and a release switched",
+        "errors during a leader failure and a switch",
         &fixture.callers,
         started_at,
     );
@@ -193,7 +187,7 @@ fn replica_outage(fixture: &mut Fixture) {
         .expect("three replicas");
     fixture.registry.kill(second);
     sleep(OUTAGE_DURATION);
-    failures("failed without a quorum", &fixture.callers, started_at);
+    failures("errors during quorum loss", &fixture.callers, started_at);
 
     let started_at = now();
     for id in &all {
@@ -204,7 +198,7 @@ fn replica_outage(fixture: &mut Fixture) {
     fixture.admin.switch("v1");
     follow(fixture, "v1");
     failures(
-        "failed when the whole registry was gone, came back and switched",
+        "errors during a full registry outage, restart and switch",
         &fixture.callers,
         started_at,
     );
@@ -216,24 +210,23 @@ fn follow(fixture: &Fixture, release: &str) {
     }
 }
 
-/// The number of calls that a check of this share needs. A group with this share then gets at least
-/// one call, except with a probability below [`ALPHA`]. The number is also large enough to
-/// distinguish 50% from 60%.
+/// Returns the sample size needed to verify `share`. The sample is large enough to tell 50% from
+/// 60%, and for a group receiving no requests at all to be significant at [`ALPHA`].
 fn requests_needed(share: f64) -> usize {
     let rarer = share.min(1.0 - share);
     if rarer <= 0.0 {
         return 300;
     }
-    // If the group gets no call, the divergence is -ln(1 - share). This is at least the share.
+    // With zero hits, the divergence is -ln(1 - share), which is at least `share`.
     let to_be_missed = -(ALPHA / 2.0).ln() / rarer;
     (to_be_missed * 1.2).ceil().max(1_000.0) as usize
 }
 
-/// Waits for the number of calls that a check of this share needs, and returns these calls.
-fn enough(caller: &Caller, since: f64, share: f64) -> Vec<Call> {
+/// Waits for enough requests to verify `share` and returns them.
+fn wait_for_sample(caller: &Caller, since: f64, share: f64) -> Vec<Call> {
     let needed = requests_needed(share);
-    let what = format!("{needed} calls of {}", caller.kind);
-    // The time limit is for progress: a busy machine makes few calls a second.
+    let what = format!("{needed} requests from {}", caller.kind);
+    // Restart the timeout every 100 requests, since the rate can be low on a busy machine.
     for part in (100..needed).step_by(100) {
         wait_until(&what, || caller.requests.newest(part, since));
     }
@@ -244,18 +237,18 @@ fn share_cell(requests: &[Call], share: f64, is_hit: impl Fn(&Call) -> bool) -> 
     let hits = requests.iter().filter(|call| is_hit(call)).count();
     let seen = hits as f64 * 100.0 / requests.len() as f64;
     Cell::new(
-        format!("{seen:.1} %"),
+        format!("{seen:.1}%"),
         is_plausible(hits as u64, requests.len() as u64, share),
     )
 }
 
-/// Checks that no call has failed since `started_at`. The cells contain the number of failed calls.
+/// Adds a row of error counts since `started_at`, which passes only if they're all zero.
 pub(super) fn failures(what: &str, callers: &[Caller], started_at: f64) {
     table::row(what, callers, |caller| {
         let failed = caller.requests.failures_since(started_at);
         let all = caller.requests.since(started_at).len();
         let first = failed.iter().find_map(|call| call.error.as_ref());
-        let reason = first.map(|error| format!(", first by {error}"));
+        let reason = first.map(|error| format!(", first error: {error}"));
         let reason = reason.unwrap_or_default();
         let text = format!("{} of {all}{reason}", failed.len());
         Cell::new(text, failed.is_empty())

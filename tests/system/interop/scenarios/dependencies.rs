@@ -1,4 +1,4 @@
-//! Each client names its own release, and the registry counts its calls as a dependency.
+//! Tests that every client identifies its own release, so its traffic appears as a dependency.
 
 use std::path::Path;
 
@@ -23,9 +23,9 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         Probe::start(kind, &fixture.test_env(installs), &setup)
     });
     let http = fixture.registry.port(1, "http");
-    table::row("names its own service and release", &probes, |probe| {
+    table::row("identifies its own service and release", &probes, |probe| {
         let group = format!("{:?}", probe.kind);
-        wait_until(&format!("the calls of shop {group}"), || {
+        wait_until(&format!("requests from shop {group}"), || {
             probe.call(&Request::default());
             let map = map(http);
             let mut all = map["dependencies"].as_array()?.iter();
@@ -38,7 +38,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
 }
 
 pub(super) fn map(http: &str) -> Value {
-    // With HTTP/1.0, the body is not chunked and ends with the connection.
+    // Use HTTP/1.0 so that the body isn't chunked and can be read until EOF.
     let request = format!("GET /api/v1/map HTTP/1.0\r\nhost: {http}\r\n\r\n");
     let response = plain::send(http, &request);
     assert_eq!(response.status, 200);

@@ -1,4 +1,4 @@
-//! The host of a request reaches the release that it names, or gets an error.
+//! Tests how Envoy routes requests by their Host header.
 
 use std::net::TcpStream;
 use std::path::Path;
@@ -10,7 +10,7 @@ use crate::callers::{Edge, plain};
 use crate::fixture::Fixture;
 use crate::installs::Installs;
 
-/// Each host, with its outcome without and with `--group-names`.
+/// Test cases: the host, its default outcome and its outcome with `--group-names`.
 const HOSTS: [(&str, &str, &str); 11] = [
     ("catalog", "v1", "v1"),
     ("Catalog.trimtab:8080", "v1", "v1"),
@@ -98,12 +98,12 @@ pub(crate) fn gateway(installs: &Installs, directory: &Path) {
         }
     }
 
-    // The gateway finds the release of a caller by the address from which it connects.
+    // The gateway identifies a caller's release by its source IP address.
     let _pod = test_env
         .registry
         .register("web", "v7", "pod", "127.0.0.1:1");
     let http = test_env.registry.port(1, "http");
-    wait_until("the calls of web v7", || {
+    wait_until("requests from web v7", || {
         assert_eq!(get("catalog"), "v1");
         let map = super::dependencies::map(http);
         let mut all = map["dependencies"].as_array()?.iter();

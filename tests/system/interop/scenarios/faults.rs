@@ -1,4 +1,4 @@
-//! Envoy and grpcio report calls to a release that hangs as failed, when their caller gives up.
+//! Tests that Envoy and grpcio report errors when requests to a hung release time out.
 
 use std::path::Path;
 
@@ -22,7 +22,7 @@ pub(crate) fn from_grpcio(installs: &Installs, directory: &Path) {
     run(&fixture, installs, &format!("xds:///{SERVICE}"));
 }
 
-/// No call is ever answered. So no measured latency decides whether a wait is unusual.
+/// Starts a release that never responds, so there's no typical latency to compare waits against.
 fn with_hanging_release(directory: &Path) -> Fixture {
     let mut fixture = Fixture::single(directory);
     let hangs = ["--hang", "100%"];
@@ -35,12 +35,12 @@ fn with_hanging_release(directory: &Path) -> Fixture {
 fn run(fixture: &Fixture, installs: &Installs, target: &str) {
     let _caller = program::impatient(&fixture.test_env(installs), target);
     let reported = LoadReports::new(fixture, SERVICE);
-    let totals = wait_until("reports of calls that have ended, and of open ones", || {
+    let totals = wait_until("reports of completed and in-flight requests", || {
         Some(reported.totals("v1"))
             .filter(|totals| totals.requests >= 10 && totals.in_flight_millis > 0)
     });
     assert_eq!(totals.errors, totals.requests, "{totals:?}");
-    wait_until("an alarm, and an estimate of the latency", || {
+    wait_until("an alarm and a latency estimate", || {
         let status = fixture.admin.status()?;
         let mut kinds = status.alarms.iter().map(|alarm| alarm.kind());
         let has_alarm = kinds.any(|kind| kind == AlarmKind::HighErrorRate);

@@ -1,5 +1,5 @@
-//! Go and Java lose no call while releases change. Their faults are races, so one core is kept
-//! busy.
+//! Tests that grpc-go and grpc-java drop no requests during route changes. Their failures are race
+//! conditions, so the tests saturate one core to provoke them.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::scenarios::conformance::failures;
 
 const KINDS: [Kind; 2] = [Kind::GrpcGo, Kind::GrpcJava];
 
-/// The calls of each caller after each change. 20 releases have 140 changes.
+/// Requests to observe from each caller per change. 20 releases make 140 changes.
 const REQUESTS: usize = 75;
 
 pub(crate) fn without_tls(installs: &Installs, directory: &Path) {
@@ -28,7 +28,7 @@ pub(crate) fn without_tls(installs: &Installs, directory: &Path) {
         registry: &registry,
         directory,
     };
-    let what = "failed in 20 rules, canaries, switches, drains and rollbacks";
+    let what = "errors in 20 rounds of rules, canaries, switches, drains and rollbacks";
     try_releases(what, &test_env, 20, Path::new(""));
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn with_tls(installs: &Installs, directory: &Path) {
         registry: &registry,
         directory,
     };
-    let what = "TLS: failed in 5 rules, canaries, switches, drains and rollbacks";
+    let what = "TLS: errors in 5 rounds of rules, canaries, switches, drains and rollbacks";
     try_releases(
         what,
         &test_env,
@@ -48,7 +48,7 @@ pub(crate) fn with_tls(installs: &Installs, directory: &Path) {
     );
 }
 
-/// The first bytes of a caller arrive long after it has connected, as from a JVM without CPU time.
+/// Delays a caller's first bytes until long after it connects, simulating a CPU-starved JVM.
 pub(crate) fn slow_start(installs: &Installs, directory: &Path) {
     let mut fixture = Fixture::single(directory);
     fixture.add("v1", "v1-1");
@@ -57,12 +57,13 @@ pub(crate) fn slow_start(installs: &Installs, directory: &Path) {
         bytes_per_second: None,
     });
     fixture.call(&[Kind::GrpcJava], installs);
-    wait_until("the report of these calls", || {
+    wait_until("a load report", || {
         (fixture.admin.status()?.group("v1")?.requests > 0).then_some(())
     });
 }
 
-/// `tls`: the certificate of the instances, or an empty path.
+/// Deploys and rolls back releases. `tls` is the instances' certificate directory, or empty for
+/// plaintext.
 fn try_releases(what: &str, test_env: &TestEnv<'_>, releases: usize, tls: &Path) {
     let mut instances = Vec::from(start_release(test_env, "v0", tls));
     let installs = &Installs {
@@ -94,7 +95,7 @@ fn try_releases(what: &str, test_env: &TestEnv<'_>, releases: usize, tls: &Path)
     };
     let is_old = |call: &Call| call.is_to("v0");
     follow("the first route", &is_old);
-    // Only now: a JVM needs several seconds of CPU time for its first call.
+    // Start the busy loop only after warmup: a JVM's first request takes seconds of CPU time.
     let mut busy = command("sh");
     busy.args(["-c", "while :; do :; done"]);
     let _busy = Process::start("busy", busy, test_env.directory, drop);

@@ -1,5 +1,4 @@
-//! A call without data for 25 seconds, to a gRPC server that closes connections with too many
-//! pings.
+//! Tests that an RPC can stay idle for 25 seconds without exceeding a gRPC server's ping limit.
 
 use std::path::Path;
 use std::sync::mpsc;
@@ -21,7 +20,7 @@ const SERVER: &str = concat!(
     "/../tests/system/interop/server.py"
 );
 
-/// The duration of the call. With too many pings, the server closes the connection earlier.
+/// How long the server takes to respond, which is enough for frequent pings to exceed its limit.
 const IDLE_SECONDS: &str = "25";
 const PING_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -30,7 +29,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     server.args([SERVER, IDLE_SECONDS]);
     let (sender, lines) = mpsc::channel();
     let _server = Process::start("grpcio-server", server, directory, move |line| {
-        // Only the first line is needed. Later, the receiver may be dropped.
+        // Only the first line is read, after which the receiver may be gone.
         let _ = sender.send(line);
     });
     let port = lines.recv_timeout(WAIT_TIMEOUT).expect("a port");
@@ -46,7 +45,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         let with_pings = client.service(SERVICE).keepalive_time(PING_INTERVAL);
         let (answer, rejection) = tokio::join!(call(client.service(SERVICE)), call(with_pings));
         answer.expect("an answer");
-        // This error shows that the server limits the number of pings.
+        // Confirm that the server really does enforce a ping limit.
         let rejection = rejection.expect_err("too many pings");
         println!(
             "  with a ping every {PING_INTERVAL:?}: {}",

@@ -1,5 +1,4 @@
-//! An Envoy refuses its listener, because another process uses the port. The status of the service
-//! shows the error.
+//! Tests that the service status shows the error when Envoy rejects a listener whose port is taken.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -22,7 +21,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         directory,
     };
     let _envoy = edge::run(&test_env, "edge", &address, &[SERVICE]);
-    let rejection = wait_until("the refusal in the status", || {
+    let rejection = wait_until("the NACK in the status", || {
         let callers = fixture.admin.status()?.third_party_callers.into_iter();
         callers
             .map(|caller| caller.nack_message)

@@ -1,4 +1,4 @@
-//! Both versions of grpc-js-xds follow the weights.
+//! Tests that both the latest and an older version of grpc-js-xds honor the weights.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::requests::Requests;
 
-/// The number of calls that are checked for each version of the Node.js client.
+/// Sample size per client version.
 const REQUESTS: usize = 1_000;
 
 pub(crate) fn run(installs: &Installs, directory: &Path) {

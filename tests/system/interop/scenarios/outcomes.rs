@@ -1,4 +1,4 @@
-//! Envoy and the client crate report each kind of call under the same method and status.
+//! Tests that Envoy and the client crate report the same method and status for each outcome.
 
 use std::path::Path;
 use std::thread;
@@ -17,7 +17,7 @@ use crate::installs::Installs;
 use crate::scripted::{Caller, Fault, Instance, ResponseSpec, instance};
 use crate::table::{self, Cell, Column};
 
-/// A call that is given up at once has waited far less than this latency.
+/// A normal response, slow enough that an immediate cancellation can't be mistaken for a timeout.
 const TYPICAL_LATENCY: ResponseSpec = ResponseSpec {
     status: 200,
     latency: Duration::from_millis(700),
@@ -28,14 +28,14 @@ const TYPICAL_LATENCY: ResponseSpec = ResponseSpec {
 const PATH: &str = "/v1//4711/a.b/x1y2z3/more?q=1";
 const METHOD: &str = "GET /v1/*/a.b/*";
 
-/// What happens, the status and the fault of the response, and the reported status.
+/// Test cases: description, response status, injected fault and expected report.
 const REQUESTS: [(&str, u16, Option<Fault>, &str); 8] = [
     ("a redirect", 302, None, "302"),
     ("a client error", 403, None, "403"),
     ("a rate limit", 429, None, "429, failed"),
     ("a server error", 503, None, "503, failed"),
     (
-        "a body that breaks",
+        "a truncated body",
         200,
         Some(Fault::Breaks),
         "broken response, failed",
@@ -47,24 +47,19 @@ const REQUESTS: [(&str, u16, Option<Fault>, &str); 8] = [
         "INTERNAL, failed",
     ),
     (
-        "a call that its caller gives up early",
+        "a request canceled early",
         200,
         Some(Fault::Hangs),
         "cancelled",
     ),
-    (
-        "a call that hangs",
-        103,
-        Some(Fault::Hangs),
-        "timeout, failed",
-    ),
+    ("a hung request", 103, Some(Fault::Hangs), "timeout, failed"),
 ];
 
-/// One kind of caller, with a service of its own. v1 has all calls.
+/// A client under test, with a dedicated service whose traffic all goes to v1.
 struct Subject<'a> {
     kind: Kind,
     service: &'static str,
-    /// Without details, Envoy reports all calls under the method "other".
+    /// Whether detailed reporting is on. If not, Envoy reports every method as "other".
     has_details: bool,
     caller: Caller,
     v1: Instance,
@@ -93,7 +88,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         reported: LoadReports::new(&fixture, service),
         fixture: &fixture,
     });
-    // Envoy reports details while two groups have weight. The share of v3 goes to v1.
+    // Envoy reports details when two groups have weight. Draining v3 keeps all traffic on v1.
     let v3 = runtime.block_on(instance(&client, "by-envoy", "v3"));
     fixture
         .registry
@@ -105,7 +100,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     for subject in &mut subjects[1..] {
         subject.caller = Caller::new(&client, Some(&edge));
     }
-    let (idle, subjects) = subjects.split_last().expect("three sides");
+    let (idle, subjects) = subjects.split_last().expect("three subjects");
     thread::scope(|scope| {
         scope.spawn(|| without_details(idle));
         with_details(subjects);
@@ -113,22 +108,23 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
 }
 
 fn with_details(subjects: &[Subject<'_>]) {
-    // A scanner comes first. The real method must still get a name.
+    // Run the scanner first to check that junk paths don't crowd out the real method.
     scan(&subjects[1]);
-    table::row("report of a success", subjects, success);
-    table::row("report of a call with a bucket", subjects, sticky_success);
-    table::row("report of a body that stalls", subjects, stalled_bodies);
+    table::row("load report for a successful request", subjects, success);
+    table::row("load report for a sticky request", subjects, sticky_success);
+    table::row("load report for a stalled body", subjects, stalled_bodies);
     for (what, status, fault, expected) in REQUESTS {
-        let what = format!("report of {what}");
+        let what = format!("load report for {what}");
         table::row(&what, subjects, |subject| {
             one_request(subject, (status, fault), expected)
         });
     }
-    let what = "a rule sends calls to a release that fails: it raises an alarm";
+    let what = "errors in rule-routed traffic raise an alarm";
     table::row(what, subjects, failures_by_rule);
 }
 
-/// Envoy finds the same statuses without its Lua filter. An alarm switches that filter on.
+/// Checks that Envoy reports the same statuses without its Lua filter, and that an alarm enables
+/// the filter.
 fn without_details(subject: &Subject<'_>) {
     scan(subject);
     for _ in 0..20 {
@@ -140,7 +136,7 @@ fn without_details(subject: &Subject<'_>) {
             .any(|count| (count.status, count.requests) == (0, 20))
     };
     subject
-        .evaluate("20 calls", has_successes)
+        .evaluate("20 requests", has_successes)
         .assert_passed("successes");
     let methods = subject.reported.group("v1").methods;
     assert!(
@@ -153,7 +149,7 @@ fn without_details(subject: &Subject<'_>) {
     failures_by_rule(subject).assert_passed("the method in the status");
 }
 
-/// Requests 200 paths that do not exist, and a page as if it were a gRPC method.
+/// Simulates a scanner that requests 200 nonexistent paths and sends a gRPC request to a web page.
 fn scan(subject: &Subject<'_>) {
     let visit = |path: &str, status, content_type| {
         let response = ResponseSpec {
@@ -168,14 +164,14 @@ fn scan(subject: &Subject<'_>) {
         visit(&path, 404, "text/plain");
     }
     visit("/", 200, "application/grpc");
-    assert_eventually_eq("the calls of the scanner, none failed", &(401, 0), || {
+    assert_eventually_eq("the scanner's requests and errors", &(401, 0), || {
         let totals = subject.reported.totals("v1");
         (totals.requests, totals.errors)
     });
 }
 
 fn success(subject: &Subject<'_>) -> Cell {
-    // Envoy names a method from its second request on.
+    // Envoy only starts tracking a method on its second request.
     let rejected = ResponseSpec {
         status: 400,
         latency: Duration::ZERO,
@@ -185,9 +181,9 @@ fn success(subject: &Subject<'_>) -> Cell {
     for _ in 0..20 {
         subject.begin(PATH, TYPICAL_LATENCY, &[]);
     }
-    // A busy machine can only add to the latency.
+    // Check only the lower bound, since a busy machine adds latency.
     let micros_min = 20 * TYPICAL_LATENCY.latency.as_micros() as u64;
-    subject.evaluate("with its latency and size", |counts| {
+    subject.evaluate("includes latency and size", |counts| {
         let timed: u64 = subject.reported.totals("v1").latency_buckets.iter().sum();
         let is_expected = |count: &RequestCount| {
             (count.status, count.bucket_set) == (Status::OK.number(), None)
@@ -200,7 +196,7 @@ fn success(subject: &Subject<'_>) -> Cell {
 
 fn sticky_success(subject: &Subject<'_>) -> Cell {
     subject.call(PATH, TYPICAL_LATENCY, &[("trimtab-bucket", "1237")]);
-    subject.evaluate("with its set of users", |counts| {
+    subject.evaluate("includes user segment", |counts| {
         let is_expected = |count: &RequestCount| (count.requests, count.bucket_set) == (1, Some(7));
         counts.iter().any(is_expected) && subject.reported.totals("v1").sticky_requests == 1
     })
@@ -214,10 +210,10 @@ fn stalled_bodies(subject: &Subject<'_>) -> Cell {
     let time = || subject.reported.totals("v1").in_flight_millis;
     let before = time();
     let requests = [(); 3].map(|()| subject.begin("/stream", stalls, &[]));
-    subject.until("three calls in flight", |status| {
+    subject.until("three in-flight requests", |status| {
         status.group("v1").is_some_and(|group| group.in_flight == 3)
     });
-    // A report adds a second for each open call.
+    // Each report adds one second per in-flight request.
     let is_timed = wait_at_most(WAIT_TIMEOUT, || (time() >= before + 3_000).then_some(()));
     requests.iter().for_each(JoinHandle::abort);
     Cell::new("in flight".to_owned(), is_timed.is_some())
@@ -239,7 +235,7 @@ fn one_request(
     }
     let requests = |counts: &[RequestCount]| counts.iter().map(|count| count.requests).sum::<u64>();
     let (reported_before, requests_before) = (requests(&subject.counts()), subject.v1.requests());
-    // Without details, Envoy reads a body only if the request is gRPC-web too.
+    // Without detailed reporting, Envoy only inspects the response body for gRPC-web requests.
     let is_web = fault == Some(Fault::GrpcWeb) && !subject.has_details;
     let headers = Vec::from_iter(is_web.then_some(("content-type", "application/grpc-web")));
     let call = subject.begin(PATH, response, &headers);
@@ -264,7 +260,7 @@ fn failures_by_rule(subject: &Subject<'_>) -> Cell {
         ..TYPICAL_LATENCY
     };
     let call = || (0..30).for_each(|_| drop(subject.begin("/api/cart", fails, &[])));
-    // Without details, the first calls only raise the alarm.
+    // If detailed reporting is off, the method only appears once the errors have raised an alarm.
     let is_named = wait_at_most(WAIT_TIMEOUT, || {
         call();
         subject.call("/api/cart", fails, &[]);
@@ -283,7 +279,7 @@ fn failures_by_rule(subject: &Subject<'_>) -> Cell {
     Cell::new("yes".to_owned(), is_named.is_some())
 }
 
-/// For example "503, failed".
+/// Formats a reported status, such as "503, failed".
 fn describe(count: &RequestCount) -> String {
     let status = Status::from_number(count.status);
     match status.outcome() {
@@ -293,7 +289,7 @@ fn describe(count: &RequestCount) -> String {
 }
 
 impl Subject<'_> {
-    /// Begins a call. It is given up if its task is aborted.
+    /// Starts a request. Aborting the returned task cancels it.
     fn begin(
         &self,
         path: &str,
@@ -308,20 +304,21 @@ impl Subject<'_> {
         self.fixture.admin.runtime.spawn(call)
     }
 
-    /// Makes a call, and waits for its end.
+    /// Sends a request and waits for it to complete.
     fn call(&self, path: &str, response: ResponseSpec, headers: &[(&str, &str)]) {
         let call = self.begin(path, response, headers);
         self.fixture.admin.runtime.block_on(call).expect("ended");
     }
 
-    /// The reported calls to [`METHOD`] of v1. Without details, all its calls.
+    /// Returns v1's reported counts for [`METHOD`], or for all methods if details are off.
     fn counts(&self) -> Vec<RequestCount> {
         let methods = self.reported.group("v1").methods.into_iter();
         let found = methods.filter(|requests| requests.method == METHOD || !self.has_details);
         found.flat_map(|requests| requests.counts).collect()
     }
 
-    /// Waits until the reported calls are right. If they never are, the cell has them.
+    /// Waits for the reported counts to satisfy `is_right`. On timeout, returns a failing cell that
+    /// shows the actual counts.
     fn evaluate(&self, text: &str, is_right: impl Fn(&[RequestCount]) -> bool) -> Cell {
         match wait_at_most(WAIT_TIMEOUT, || is_right(&self.counts()).then_some(())) {
             Some(()) => Cell::new(text.to_owned(), true),

@@ -1,5 +1,5 @@
-//! Each client connects to a replica and to instances over TLS. `trimtab xds bootstrap` prints its
-//! configuration.
+//! Tests every client's TLS connections to the registry and to instances, using the configuration
+//! from `trimtab xds bootstrap`.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -25,8 +25,8 @@ const SERVER: &str = concat!(
 const REQUESTS: usize = 20;
 const WITH_TLS: &str = "with-tls";
 
-/// The time until a certificate expires. Running callers must connect to the instance in this
-/// time, also on a busy machine. A wait may take at most 60 seconds.
+/// Remaining lifetime of the expiring certificate. Must be long enough for callers to connect on a
+/// busy machine, but shorter than the 60-second wait timeout.
 const VALID_FOR: Duration = Duration::from_secs(40);
 
 pub(crate) fn run(installs: &Installs, directory: &Path) {
@@ -42,20 +42,20 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     table::row("TLS to the registry", &probes, |probe| {
         let has_response = probe.call(&Request::default()).error.is_none();
         let text = match probe.kind {
-            Kind::GrpcJs => "with [one file](../guides/grpc-clients.md#nodejs)",
-            Kind::GrpcJava => "with [one file](../start/java.md#use-tls)",
+            Kind::GrpcJs => "with [an extra file](../guides/grpc-clients.md#nodejs)",
+            Kind::GrpcJava => "with [an extra file](../start/java.md#use-tls)",
             _ => "yes",
         };
         Cell::new(text.to_owned(), has_response)
     });
 
-    // While a service changes to TLS, a release has instances with TLS and without TLS.
+    // During a TLS migration, a release has both TLS and plaintext instances.
     let _with_tls = start_instance(&test_env, SERVICE, &catalog);
     let has_tls = |call: &Call| call.instance.as_deref() == Some(WITH_TLS);
-    let what = "TLS: failed while a release has instances with and without it";
+    let what = "TLS: errors with a mix of TLS and plaintext instances";
     table::row(what, &probes, |probe| {
         let mut requests = Vec::new();
-        wait_until("calls to both instances", || {
+        wait_until("requests to both instances", || {
             requests.extend(probe.requests(REQUESTS, &Request::default()));
             let is_mixed = requests.iter().any(has_tls) && !requests.iter().all(has_tls);
             is_mixed.then_some(())
@@ -63,8 +63,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         failed(&requests, 0)
     });
 
-    // The certificate of this server has another identity than the certificate that registered it.
-    // So clients send it no calls.
+    // Clients must reject this server, whose identity differs from the one that registered it.
     let cart = registry.certificates().dir_for("service/cart");
     let _impostor = start_server(&test_env, "v2", &catalog, Some(&cart));
     let setup = Setup {
@@ -73,7 +72,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         ..Setup::default()
     };
     let by_name = Probe::start_each(&Kind::CLIENTS, &test_env, &setup);
-    let what = "TLS: a call to an instance with another identity";
+    let what = "TLS: request to an instance with the wrong identity";
     table::row(what, &by_name, |probe| {
         let is_rejected = probe.call(&Request::default()).error.is_some();
         Cell::new("fails".to_owned(), is_rejected)
@@ -87,7 +86,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     }
 }
 
-/// A certificate expires. All calls are made in its grace period.
+/// Tests how clients behave during an expired certificate's grace period.
 pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     let mut registry = harness(1, directory).tls().spawn(TRIMTAB);
     let test_env = TestEnv {
@@ -97,7 +96,7 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     };
     let catalog = registry.certificates().dir_for("service/catalog");
     let _valid = start_instance(&test_env, SERVICE, &catalog);
-    // The callers start first, because that can take longer than the certificate is valid.
+    // Start the callers before issuing the short-lived certificate, which could expire first.
     let first = start_instance(
         &test_env,
         "cart",
@@ -113,7 +112,7 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     }
     drop(first);
     let cart = registry.certificates().dir_for("service/cart");
-    // It began a day ago, so it has a grace period of a day.
+    // Backdate the certificate by a day, which gives it a one-day grace period.
     let day = Duration::from_secs(86_400);
     let (from, lifetime) = (SystemTime::now() - day, day + VALID_FOR);
     registry
@@ -127,13 +126,13 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
             call.error.is_none().then_some(())
         });
     }
-    wait_until("the end of the certificate", || {
+    wait_until("the certificate to expire", || {
         (now() > expired).then_some(())
     });
 
-    let what = "TLS: failed after the instance's certificate expired, of a caller from before";
+    let what = "TLS: errors after an instance's certificate expires (existing caller)";
     table::row(what, &connected, |probe| {
-        // Envoy has closed its idle connection. The others still use theirs.
+        // Envoy has closed its idle connection by now, whereas the other clients reuse theirs.
         let expected = if probe.kind == Kind::Envoy {
             REQUESTS
         } else {
@@ -144,15 +143,19 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     });
     drop(connected);
     let probes = Probe::start_each(&Kind::CLIENTS, &test_env, &setup);
-    table::row("TLS: the same, of a new caller", &probes, |probe| {
-        let expected = if probe.kind == Kind::Crate {
-            0
-        } else {
-            REQUESTS
-        };
-        let requests = probe.concurrent_requests(REQUESTS, REQUESTS, &Request::default());
-        failed(&requests, expected)
-    });
+    table::row(
+        "TLS: errors after an instance's certificate expires (new caller)",
+        &probes,
+        |probe| {
+            let expected = if probe.kind == Kind::Crate {
+                0
+            } else {
+                REQUESTS
+            };
+            let requests = probe.concurrent_requests(REQUESTS, REQUESTS, &Request::default());
+            failed(&requests, expected)
+        },
+    );
     drop(probes);
 
     registry.tls = Some(cart);
@@ -163,14 +166,14 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     };
     let probes = Probe::start_each(&Kind::CLIENTS, &test_env, &Setup::default());
     let what =
-        "TLS: failed after a start with an expired certificate, if the instance uses the crate";
+        "TLS: errors if a caller starts with an expired certificate (trimtab-client instance)";
     table::row(what, &probes, |probe| {
         failed(&probe.requests(REQUESTS, &Request::default()), 0)
     });
 }
 
-/// The certificate of the callers is replaced. The new one has another identity, so the status
-/// shows which one a caller uses.
+/// Rotates the callers' certificate. The new one has a different identity, so the status shows
+/// which one is in use.
 pub(crate) fn renewal(installs: &Installs, directory: &Path) {
     let mut registry = harness(1, directory).tls().spawn(TRIMTAB);
     let [catalog, first, renewed] = ["service/catalog", "service/first", "service/renewed"]
@@ -193,7 +196,7 @@ pub(crate) fn renewal(installs: &Installs, directory: &Path) {
     for file in [CERTIFICATE_FILE, KEY_FILE] {
         fs::rename(renewed.join(file), first.join(file)).expect("renamed");
     }
-    // The clients read the files each minute. Only a new connection shows the result.
+    // Clients reload the files once a minute, and only use them for new connections.
     thread::sleep(Duration::from_secs(60));
     registry.tls = of_operator;
     wait_until("both callers to use the new certificate", || {
@@ -211,7 +214,7 @@ pub(crate) fn renewal(installs: &Installs, directory: &Path) {
             .all(|name| name.contains("service/renewed"))
             .then_some(())
     });
-    let what = "TLS: failed after the caller connected with a renewed certificate";
+    let what = "TLS: errors after renewing the caller's certificate";
     table::row(what, &probes, |probe| {
         failed(&probe.requests(REQUESTS, &Request::default()), 0)
     });
@@ -227,7 +230,7 @@ fn failed(requests: &[Call], expected: usize) -> Cell {
     }
 }
 
-/// Starts an instance of v1 that uses the crate and serves TLS. Waits until it is registered.
+/// Starts a v1 instance that serves TLS through the crate, and waits for it to register.
 pub(super) fn start_instance(test_env: &TestEnv<'_>, service: &str, certificate: &Path) -> Process {
     let mut instance = command(TRIMTAB);
     instance.args(["demo", "server", service, "v1", WITH_TLS, "--tls"]);
@@ -239,8 +242,8 @@ pub(super) fn start_instance(test_env: &TestEnv<'_>, service: &str, certificate:
     instance
 }
 
-/// Starts a server with the certificate `serves`, or without TLS. Registers it with the certificate
-/// `registers`, and waits until its group is ready.
+/// Starts a server that presents the `serves` certificate (plaintext if `None`), registers it using
+/// the `registers` certificate, and waits until it's ready.
 fn start_server(
     test_env: &TestEnv<'_>,
     group: &str,

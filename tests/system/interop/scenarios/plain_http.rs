@@ -1,4 +1,4 @@
-//! Ordinary HTTP passes an Envoy as it passes directly.
+//! Tests that Envoy proxies ordinary HTTP traffic transparently.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, Write};
@@ -22,7 +22,7 @@ const WEB: &str = concat!(
 );
 const WEBSOCKET: &str = "connection: upgrade\r\nupgrade: websocket";
 
-/// An instance that speaks only one version of HTTP.
+/// An instance that supports a single HTTP version.
 struct Web {
     address: String,
     _processes: [Process; 2],
@@ -47,12 +47,12 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     }
     let (same, all) = (requests.len() - different.len(), requests.len());
     row(
-        "kinds of HTTP/1 requests that are answered as without a proxy",
+        "HTTP/1 edge cases proxied transparently",
         &format!("{same} of {all}"),
         same == all,
     );
 
-    // A stream by name has another cluster than one by the weights.
+    // Open streams by weight and by group name, because they use different Envoy clusters.
     let mut sockets = [SERVICE, "v1.catalog"].map(|host| plain::get(edge, host, &[WEBSOCKET]));
     let mut events = plain::send(edge, "GET /events HTTP/1.1\r\nhost: catalog\r\n\r\n");
     fixture.admin.switch("v2");
@@ -64,7 +64,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     let responses: BTreeSet<&str> = printed.lines().collect();
     let answered = printed.lines().filter(|line| line.starts_with("200"));
     row(
-        "HTTP/2 requests answered by a release with HTTP/1.1 and HTTP/2 instances",
+        "HTTP/2 requests served by a mix of HTTP/1.1 and HTTP/2 instances",
         &format!("{} of 40", answered.count()),
         responses == BTreeSet::from(["200 v2-http1", "200 v2-http2"]),
     );
@@ -72,7 +72,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         assert_eq!(plain::get(edge, SERVICE, &[]).status, 200);
     }
 
-    wait_until("three calls in flight", || {
+    wait_until("three in-flight requests", || {
         (in_flight()? == 3).then_some(())
     });
     for socket in &mut sockets {
@@ -86,9 +86,11 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     }
     assert!((0..3).any(|_| line(&mut events).starts_with("data:")));
     drop((sockets, events));
-    wait_until("no call in flight", || (in_flight()? == 0).then_some(()));
+    wait_until("no in-flight requests", || {
+        (in_flight()? == 0).then_some(())
+    });
     row(
-        "WebSockets and event streams stay open and in flight after a switch",
+        "WebSockets and event streams survive a switch and count as in flight",
         "yes",
         true,
     );
@@ -98,7 +100,7 @@ fn row(what: &str, text: &str, passed: bool) {
     table::row(what, &[Kind::Envoy], |_| Cell::new(text.to_owned(), passed));
 }
 
-/// Requests that Envoy refuses or changes by default.
+/// Returns requests that Envoy would reject or modify with its default settings.
 fn requests() -> Vec<String> {
     let with = |start: &str, rest: &str| format!("{start}\r\nhost: catalog\r\n{rest}\r\n\r\n");
     let get = |headers: &str| with("GET / HTTP/1.1", headers);
@@ -119,7 +121,7 @@ fn requests() -> Vec<String> {
     ]
 }
 
-/// The status, and the headers that show what the instance has received.
+/// Sends a request and returns the status and the lengths of the headers the instance echoed.
 fn summary(address: &str, request: &str) -> (u16, [Option<usize>; 4]) {
     let response = plain::send(address, request);
     let names = ["seen-path", "x-echo", "x-echo-299", "x-echo_underscore"];

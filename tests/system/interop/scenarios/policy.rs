@@ -1,4 +1,4 @@
-//! Each setting of the policy reaches each client.
+//! Tests each client's support for the load balancing policy settings.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,10 +16,10 @@ use crate::instances::SERVICE;
 use crate::requests::Call;
 use crate::table::{self, Cell};
 
-/// The number of calls from which a share is measured.
+/// Sample size for measuring a traffic split.
 const REQUESTS: usize = 300;
 
-/// gRPC clients eject after a whole interval of one second, so within two.
+/// gRPC clients need one full one-second interval of errors, so ejection can take two seconds.
 const EJECTION_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 pub(crate) fn ejection(installs: &Installs, directory: &Path) {
@@ -36,7 +36,7 @@ pub(crate) fn ejection(installs: &Installs, directory: &Path) {
         until_called(probe, "v1-3");
     }
     fixture.instances.set_faults("v1-3", "--fail 100%");
-    table::row("one of 3 instances fails each call", &probes, |probe| {
+    table::row("1 of 3 instances fails every request", &probes, |probe| {
         if probe.kind == Kind::GrpcJava {
             let mut unsupported = fixture
                 .admin
@@ -50,7 +50,7 @@ pub(crate) fn ejection(installs: &Installs, directory: &Path) {
             );
             return Cell::unsupported("[no ejection](../start/java.md#no-ejection)");
         }
-        wait_until("a failed call", || probe.call(&Request::default()).error);
+        wait_until("a failed request", || probe.call(&Request::default()).error);
         let started = Instant::now();
         let seconds = wait_until("the ejection", || {
             let seconds = started.elapsed().as_secs_f64();
@@ -65,7 +65,7 @@ pub(crate) fn ejection(installs: &Installs, directory: &Path) {
         (fixture.instances).start(&fixture.admin, group, id, &["--fail", "100%"]);
     }
     fixture.admin.weights(&[("v1", 50), ("v2", 25), ("v3", 25)]);
-    let what = "calls to releases with 50 % that fail each call";
+    let what = "traffic to failing releases weighted 50% in total";
     table::row(what, &probes, |probe| {
         let started = Instant::now();
         while started.elapsed() < EJECTION_TIMEOUT {
@@ -91,28 +91,34 @@ pub(crate) fn balancing(installs: &Installs, directory: &Path) {
     hashing(&fixture, &probes);
     changes_lose_no_request(&fixture, &probes);
 
-    // grpc-go compares only the instances of one zone.
+    // grpc-go only compares load within a zone, so put the slow instance in an existing one.
     let slow = ["--latency", "300ms", "--zone", "b"];
     fixture.instances.start(&fixture.admin, "v1", "slow", &slow);
     let status = fixture.admin.status().expect("a status");
-    table::row("least-loaded: calls to 1 slow of 5", &probes, |probe| {
-        let name = match probe.kind {
-            Kind::Grpcio => "Python",
-            Kind::GrpcJs => "Node",
-            Kind::GrpcJava => "Java",
-            _ => {
-                until_called(probe, "slow");
-                let requests = probe.concurrent_requests(REQUESTS, 8, &Request::default());
-                let slow = requests.iter().filter(|call| is_by(call, "slow")).count();
-                return Cell::new(percent(slow), slow < REQUESTS / 7);
-            }
-        };
-        let mut unsupported = status.unsupported.iter();
-        assert!(unsupported.any(|found| found.setting == "balancing" && found.kind.contains(name)));
-        Cell::unsupported("uses round robin")
-    });
+    table::row(
+        "least-loaded: traffic to 1 slow instance out of 5",
+        &probes,
+        |probe| {
+            let name = match probe.kind {
+                Kind::Grpcio => "Python",
+                Kind::GrpcJs => "Node",
+                Kind::GrpcJava => "Java",
+                _ => {
+                    until_called(probe, "slow");
+                    let requests = probe.concurrent_requests(REQUESTS, 8, &Request::default());
+                    let slow = requests.iter().filter(|call| is_by(call, "slow")).count();
+                    return Cell::new(percent(slow), slow < REQUESTS / 7);
+                }
+            };
+            let mut unsupported = status.unsupported.iter();
+            assert!(
+                unsupported.any(|found| found.setting == "balancing" && found.kind.contains(name))
+            );
+            Cell::unsupported("uses round robin")
+        },
+    );
 
-    // A zone with fewer instances than the others would pass some calls on.
+    // Even out the zones, or the smaller one would spill traffic to the other.
     (fixture.instances).start(&fixture.admin, "v1", "a-3", &["--zone", "a"]);
     set(&fixture, "--prefer-zone on --balancing round-robin");
     zones(&probes);
@@ -132,7 +138,7 @@ pub(crate) fn slow_start(installs: &Installs, directory: &Path) {
 
     set(&fixture, "--slow-start 1h --balancing round-robin");
     fixture.add("v1", "v1-2");
-    let what = "slow start: calls to a second instance at first";
+    let what = "slow start: initial traffic to a second instance";
     table::row(what, &probes, |probe| {
         until_called(probe, "v1-2");
         share(
@@ -143,21 +149,25 @@ pub(crate) fn slow_start(installs: &Installs, directory: &Path) {
 }
 
 fn zones(probes: &[Probe]) {
-    table::row("prefer-zone: calls in the own zone", probes, |probe| {
-        let is_local = |call: &Call| ["a-1", "a-2", "a-3"].iter().any(|id| is_by(call, id));
-        // A client may send its ack shortly before it applies a change.
-        wait_until("local calls", || {
-            (count(probe, 5, is_local) == 5).then_some(())
-        });
-        let local = count(probe, 20, is_local);
-        Cell::new(format!("{local} of 20"), local == 20)
-    });
+    table::row(
+        "prefer-zone: requests kept in the caller's zone",
+        probes,
+        |probe| {
+            let is_local = |call: &Call| ["a-1", "a-2", "a-3"].iter().any(|id| is_by(call, id));
+            // Clients may ack a change slightly before applying it.
+            wait_until("same-zone requests", || {
+                (count(probe, 5, is_local) == 5).then_some(())
+            });
+            let local = count(probe, 20, is_local);
+            Cell::new(format!("{local} of 20"), local == 20)
+        },
+    );
 }
 
 fn hashing(fixture: &Fixture, probes: &[Probe]) {
     set(fixture, "--balancing consistent-hash");
     table::row(
-        "consistent-hash: a key keeps its instance",
+        "consistent-hash: keys that stay on one instance",
         probes,
         |probe| {
             let instances = |key: usize| -> BTreeSet<Option<String>> {
@@ -179,7 +189,7 @@ fn hashing(fixture: &Fixture, probes: &[Probe]) {
     );
 }
 
-/// Ends with the default policy.
+/// Cycles through policies under load, finishing with the defaults.
 fn changes_lose_no_request(fixture: &Fixture, probes: &[Probe]) {
     let changes = [
         "--balancing round-robin",
@@ -189,7 +199,7 @@ fn changes_lose_no_request(fixture: &Fixture, probes: &[Probe]) {
     ];
     thread::scope(|scope| {
         let row = |is_over: &(dyn Fn() -> bool + Sync)| {
-            table::row("failed in 4 changes of the policy", probes, |probe| {
+            table::row("errors during 4 policy changes", probes, |probe| {
                 let (mut failed, mut all) = (0, 0);
                 while all == 0 || !is_over() {
                     failed += count(probe, 20, has_failed);
@@ -208,7 +218,7 @@ fn changes_lose_no_request(fixture: &Fixture, probes: &[Probe]) {
     });
 }
 
-/// Changes the policy, and waits until all callers have confirmed it.
+/// Changes the policy and waits for acks.
 fn set(fixture: &Fixture, flags: &str) {
     fixture.registry.stdout(&arguments(flags));
 }
@@ -224,7 +234,7 @@ fn until_called(probe: &Probe, instance: &str) {
     });
 }
 
-/// Makes calls, and counts those that match.
+/// Sends requests and counts the matching results.
 fn count(probe: &Probe, requests: usize, matches: impl Fn(&Call) -> bool) -> usize {
     let requests = probe.requests(requests, &Request::default());
     requests.iter().filter(|call| matches(call)).count()
@@ -236,7 +246,7 @@ fn share(hits: usize, expected: f64) -> Cell {
 }
 
 fn percent(hits: usize) -> String {
-    format!("{} %", hits * 100 / REQUESTS)
+    format!("{}%", hits * 100 / REQUESTS)
 }
 
 fn has_failed(call: &Call) -> bool {

@@ -1,5 +1,4 @@
-//! The xDS messages in `proto` have only the fields that Trimtab uses. This test compares them with
-//! the official ones.
+//! Checks the trimmed-down xDS messages in `proto` against the official definitions.
 
 use std::io::Write;
 use std::path::Path;

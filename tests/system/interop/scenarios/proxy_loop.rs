@@ -1,4 +1,4 @@
-//! A service registers the address of an Envoy, so that each request returns to the Envoy.
+//! Tests loop detection by registering Envoy's own address as an instance.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

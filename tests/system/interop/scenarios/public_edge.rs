@@ -1,4 +1,4 @@
-//! An edge on the internet: cookies, the bucket header, public names and limits.
+//! Tests an internet-facing Envoy: sticky cookies, the bucket header, public hostnames and limits.
 
 use std::io::Read as _;
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ use crate::installs::Installs;
 use crate::instances::SERVICE;
 use crate::scripted;
 
-/// Headers of a first request, the end of the cookie that it gets, and its Cache-Control.
+/// Test cases for a new user: request headers, expected cookie suffix and expected Cache-Control.
 const FIRST_REQUESTS: [(&str, Option<&str>, Option<&str>); 9] = [
     ("origin: http://catalog", Some("Lax"), Some("private")),
     (
@@ -95,13 +95,13 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     };
     assert_eq!([&public, &gateway].map(obeys), [false, true]);
 
-    // The numbers are those of `scripted`: this instance hangs.
+    // The `v7` header tells the scripted instance to hang.
     assert_eq!(
         plain::get(public.address(), "cart.example", &["v7: 200 0 0 0"]).status,
         504
     );
 
-    // The body stalls. A second instance then makes Envoy replace the cluster.
+    // Stall a response body, then add an instance so that Envoy replaces the cluster mid-request.
     let stream = plain::get(gateway.address(), "cart", &["v7: 200 0 1 2"]);
     let _second = start(("cart", "v7"));
     fixture
@@ -121,7 +121,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     });
     assert!(later.in_flight > 0, "{later:?}");
     drop(stream);
-    wait_until("no call in flight", || {
+    wait_until("no in-flight requests", || {
         cart().filter(|group| group.in_flight == 0)
     });
 

@@ -1,4 +1,4 @@
-//! A rollout judges a release by the answers of a real Prometheus.
+//! Tests canary analysis with PromQL queries against a real Prometheus.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -17,7 +17,7 @@ use crate::fixture::{Fixture, harness};
 use crate::installs::Installs;
 use crate::instances::SERVICE;
 
-/// Only a test that fails waits this long.
+/// A generous timeout that only a failing test reaches.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(180);
 
 const QUERIES: &str = r#"
@@ -74,7 +74,7 @@ pub(crate) fn run(_: &Installs, directory: &Path) {
         ];
         fixture.registry.run(&[&start[..], &plan].concat())
     };
-    let assert_answer = |response: SignalVerdict, text: &str| {
+    let assert_verdict = |response: SignalVerdict, text: &str| {
         let found = wait_at_most(VERDICT_TIMEOUT, || {
             let rollout = fixture.admin.status()?.rollout?;
             let signals = &rollout.targets[0].analysis.as_ref()?.signals;
@@ -96,7 +96,7 @@ pub(crate) fn run(_: &Installs, directory: &Path) {
     assert_eq!(rejected.code, Some(1), "{rejected:?}");
     let checked = fixture.registry.run(&["check", SERVICE]);
     assert!(
-        checked.stdout.contains("× queries: the query `typo`"),
+        checked.stdout.contains("× queries: query `typo`"),
         "{checked:?}"
     );
     let warned = start("misspelled");
@@ -104,13 +104,16 @@ pub(crate) fn run(_: &Installs, directory: &Path) {
         warned.stderr.contains("`misspelled`") && warned.code == Some(0),
         "{warned:?}"
     );
-    assert_answer(SignalVerdict::Inconclusive, "so it cannot fall");
+    assert_verdict(SignalVerdict::Inconclusive, "is 0 for the control");
 
     start("paid-orders");
-    assert_answer(SignalVerdict::Fail, "v2 is 0.000, and that of v1 0.100");
+    assert_verdict(
+        SignalVerdict::Fail,
+        "v2's `paid-orders` query result is 0.000, compared with 0.100 for v1",
+    );
 }
 
-/// Starts a Prometheus with the metrics of a shop whose release v2 has no paid orders.
+/// Starts Prometheus and a fake exporter that reports no paid orders for v2.
 fn prometheus(directory: &Path) -> (String, Process) {
     let exporter = TcpListener::bind(unused_address()).expect("bound");
     let target = exporter.local_addr().expect("an address");
@@ -126,7 +129,7 @@ fn prometheus(directory: &Path) -> (String, Process) {
                 )
             });
             let head = "HTTP/1.0 200 OK\r\ncontent-type: text/plain; version=0.0.4\r\n\r\n";
-            // Prometheus gives up a scrape that is late.
+            // Prometheus closes the connection if the scrape times out.
             let _late = write!(stream, "{head}{}", series.concat());
         }
     });

@@ -1,4 +1,4 @@
-//! A failover to another region in an outage, as docs/guides/multi-region.md describes it.
+//! Tests cross-region failover as described in docs/guides/multi-region.md.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,28 +14,28 @@ use crate::installs::Installs;
 use crate::instances::SERVICE;
 use crate::requests::now;
 
-/// The instances of each release. Mass-expiry protection begins at three.
+/// Instances per release, above the minimum of three for mass-expiry protection.
 const SIZE: usize = 6;
 
-/// An instance serves one call at a time, so a single one cannot take the calls of all callers.
+/// Limits instances to one request at a time, so that no single instance can handle all traffic.
 const LIMITED: [&str; 3] = ["--serial", "--latency", "3ms"];
 
-/// The setting that the guide advises for a registry with a link.
+/// The guide's recommended setting for linked registries.
 const SHORT_HOLD: [&str; 1] = ["--mass-expiry-hold=5s"];
 
 const CALLERS: [Kind; 4] = [Kind::Crate, Kind::Envoy, Kind::GrpcGo, Kind::Dns];
 
-/// The longest time that a failover takes with the default settings, and some reserve.
+/// Worst-case failover time with default settings, plus a margin.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(150);
 
-/// Two regions. The link imports the instances of `west` into `east`.
+/// Two regions, with a link that imports `west`'s instances into `east`.
 struct Regions {
     east: Fixture,
     west: Fixture,
 }
 
 impl Regions {
-    /// East runs the release v1, and west w1.
+    /// Starts release v1 in east and w1 in west.
     fn start(directory: &Path, flags: &[&str]) -> Self {
         let region = |name: &str, group| {
             let directory = directory.join(name);
@@ -79,8 +79,8 @@ impl Regions {
         status.alarms.iter().any(|alarm| alarm.kind() == kind)
     }
 
-    /// Waits until the calls of each caller in east succeed at this release. Prints how long after
-    /// `since` it reached the release, and its last failed call began.
+    /// Waits until `release` is serving every caller in east without errors. Prints each caller's
+    /// failover time and last error time, relative to `since`.
     fn until_served_by(&self, release: &str, since: f64) {
         for caller in &self.east.callers {
             let served = wait_at_most(FAILOVER_LIMIT, || {
@@ -100,7 +100,8 @@ impl Regions {
                 .map(|call| call.started_at - since)
                 .fold(0.0, f64::max);
 
-            // A caller whose calls all hang begins no new ones, so it has no late failures.
+            // The last error isn't enough to time the failover: a caller whose requests are all
+            // hung stops sending new ones.
             let first = caller
                 .requests
                 .since(since)
@@ -109,7 +110,7 @@ impl Regions {
                 .map(|call| call.started_at - since)
                 .fold(f64::INFINITY, f64::min);
             println!(
-                "  {} reached {release} after {first:.1} s. {} calls failed, the last after {last:.1} s",
+                "  {} reached {release} after {first:.1} s. {} errors, the last after {last:.1} s",
                 caller.kind,
                 failed.len()
             );
@@ -141,24 +142,24 @@ pub(crate) fn outage(installs: &Installs, directory: &Path) {
     add_release(&mut regions.west, "w2");
     regions.west.admin.switch("w2");
 
-    // Before: a failover that would not work has an alarm.
+    // Before the outage, an alarm warns if failover isn't available.
     assert!(regions.has_alarm(AlarmKind::FailoverUnavailable));
     let _link = regions.link();
     assert!(!regions.has_alarm(AlarmKind::FailoverUnavailable));
     regions.east.call(&CALLERS, installs);
 
-    // Start: all instances in east are killed.
+    // Start the outage by killing every instance in east.
     let killed = now();
     ids("v1").for_each(|id| regions.east.instances.kill(&id));
     regions.until_served_by("w2", killed);
     assert!(regions.has_alarm(AlarmKind::FailedOver));
 
-    // During: the release in west is killed too, and its standby group takes over.
+    // Kill west's active release too, so that its standby group takes over.
     let killed = now();
     ids("w2").for_each(|id| regions.west.instances.kill(&id));
     regions.until_served_by("w1", killed);
 
-    // Repair: a rollout cannot judge a release now, so this bad one gets no call.
+    // Deploy a bad fix. With no control to compare against, the rollout must not send it traffic.
     let calm = now();
     let east = &mut regions.east;
     east.instances
@@ -169,7 +170,7 @@ pub(crate) fn outage(installs: &Installs, directory: &Path) {
     assert_eq!(rollout.expect("a rollout").state(), RolloutState::Starting);
     east.registry.stdout(&["rollback", SERVICE, "v2"]);
 
-    // Return: a new group is dark until all its instances are ready.
+    // Fail back to a new group, which stays dark until all its instances are up and we switch.
     add_release(east, "v3");
     regions.until_served_by("w1", calm);
     regions.east.admin.switch("v3");
@@ -177,11 +178,11 @@ pub(crate) fn outage(installs: &Installs, directory: &Path) {
     regions.assert_no_failure_since(calm);
 }
 
-/// The instances in east drain one after another, and no call fails.
+/// Tests that draining east's instances one by one fails over without errors.
 pub(crate) fn planned(installs: &Installs, directory: &Path) {
     let mut regions = Regions::start(directory, &[]);
     let _link = regions.link();
-    // With limited instances, the last ones would be overloaded.
+    // Use an unthrottled instance, since the last throttled ones would be overloaded.
     regions.east.add("v1", "unlimited");
     ids("v1").for_each(|id| regions.east.instances.stop(&id));
     regions.east.call(&CALLERS, installs);
@@ -196,7 +197,7 @@ pub(crate) fn planned(installs: &Installs, directory: &Path) {
     regions.assert_no_failure_since(started_at);
 }
 
-/// Prints the times for the table of the guide.
+/// Prints the failover times listed in the guide.
 pub(crate) fn measure(installs: &Installs, directory: &Path) {
     for (settings, flags) in [("default", &[][..]), ("advised", &SHORT_HOLD)] {
         for fault in ["killed", "frozen"] {

@@ -1,4 +1,5 @@
-//! Third-party clients report each call once, for the release and the instance that answered it.
+//! Tests that third-party clients report each request exactly once, attributed to the right release
+//! and instance.
 
 use std::path::Path;
 
@@ -9,7 +10,7 @@ use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
 
-/// Other tests cover the reports of the client crate.
+/// The client crate's load reports are tested elsewhere.
 const XDS_CLIENTS: [Kind; 3] = [Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
 
 const INSTANCES: [(&str, &str, &[&str]); 4] = [
@@ -33,7 +34,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         fixture.instances.start(&fixture.admin, group, id, faults);
     }
     fixture.admin.weights(&[("v1", 25), ("v2", 50), ("v3", 25)]);
-    // Otherwise callers stop calling the faulty instance.
+    // Disable ejection so that the faulty instance keeps receiving traffic.
     let policy = ["policy", SERVICE, "--eject-after", "off"];
     fixture.registry.stdout(&policy);
 
@@ -41,7 +42,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     let mut expected: [Counts; 3] = Default::default();
     for kind in XDS_CLIENTS {
         let probe = Probe::start(kind, &fixture.test_env(installs), &Setup::default());
-        // Callers choose at random, so the number of calls is open.
+        // Callers pick at random, so keep going until every instance has served 10 requests.
         let mut answered = [0; INSTANCES.len()];
         while answered.iter().any(|requests| *requests < 10) {
             let call = probe.call(&Request::default());
@@ -57,7 +58,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         v2.requests += good + faulty;
         v2.errors += faulty;
         v3.requests += not_found;
-        // gRPC clients report each status but OK as a failure.
+        // gRPC clients report any non-OK status as an error.
         if kind == Kind::Envoy {
             v3.client_errors += not_found;
         } else {
@@ -71,7 +72,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
                 client_errors: totals.client_errors,
             })
         });
-        let what = format!("the failed calls of the instances of v2, after {kind}");
+        let what = format!("v2's per-instance errors, after {kind}");
         assert_eventually_eq(&what, &[0, expected[1].errors], || {
             ["good", "faulty"].map(|id| reported.errors_of("v2", id))
         });

@@ -1,4 +1,5 @@
-//! Envoy and the client crate report the traits of responses alike, and change no response.
+//! Tests that Envoy and the client crate report the same response features, without modifying any
+//! responses.
 
 use std::io::{BufRead as _, Write as _};
 use std::net::TcpStream;
@@ -28,7 +29,7 @@ const SERVER: &str = concat!(
     "/../tests/system/interop/responses.js"
 );
 
-/// One caller. Its paths begin with its name, so its methods differ from those of the others.
+/// A client under test. Prefixing paths with its name keeps its methods separate in load reports.
 struct Subject<'a> {
     name: &'static str,
     caller: Caller,
@@ -73,7 +74,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     for subject in &subjects {
         subject.send(subject.request("same"));
     }
-    // It never ends, and does not roll back.
+    // Start a rollout that neither completes nor rolls back during the test.
     let plan = ["--steps=50%", "--bake=1h", "--report-only"];
     fixture
         .registry
@@ -83,7 +84,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         feature_vectors::cases(),
         LoadReports::new(&fixture, SERVICE),
     );
-    // These callers need only a case with a header, and one with fields.
+    // Callers that don't read bodies only need one header case and one body case.
     let is_for = |subject: &Subject<'_>, case: &Case| {
         subject.reads_bodies || ["header", "empty-body"].contains(&&*case.name)
     };
@@ -93,10 +94,10 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
             .filter(move |case| is_for(subject, case))
             .map(move |case| (subject, case))
     }));
-    // A caller takes about one sample a second, and needs five of the control.
+    // Callers sample about once a second, and need five control samples before comparing.
     while !open.is_empty() {
         let before = open.len();
-        wait_until("a further case with a sample of the canary", || {
+        wait_until("a canary sample for another case", || {
             let samples = reported.group("v2").samples;
             open.retain(|(subject, case)| !subject.has_right_sample(case, &samples));
             open.iter()
@@ -165,7 +166,7 @@ impl Subject<'_> {
             .expect("a response")
     }
 
-    /// Whether the case has a sample of the canary yet. Panics if that is wrong.
+    /// Returns whether a canary sample has been reported for `case`, panicking if it's incorrect.
     fn has_right_sample(&self, case: &Case, samples: &[ResponseSamples]) -> bool {
         let method = format!("GET /{}/{}", self.name, case.name);
         let Some(sample) = samples.iter().find(|sample| sample.method == method) else {
@@ -199,7 +200,8 @@ impl Subject<'_> {
     }
 
     fn assert_streams_pass(&self) {
-        // Envoy names a method from its second request on. Its first success is always a sample.
+        // Envoy tracks a method from its second request and always samples its first success, so
+        // prime each method with a rejected request.
         let sampled = |name| {
             self.send(self.request(name).header("refuse", "yes"));
             self.send(self.request(name)).into_body()

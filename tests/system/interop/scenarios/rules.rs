@@ -1,4 +1,4 @@
-//! All clients obey the rules of a route alike.
+//! Tests that all clients evaluate routing rules identically.
 
 use std::path::Path;
 use std::thread;
@@ -46,10 +46,10 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
         &fixture,
         &["--header", "x-spare", "--to", "v3", "--fallback"],
     );
-    table::row("test vectors of rules that pass", &probes, |probe| {
+    table::row("rule test vectors passed", &probes, |probe| {
         evaluate(probe, &vectors.requests)
     });
-    wait_until("calls by rule, apart from the shares", || {
+    wait_until("rule-routed requests to be counted separately", || {
         let status = fixture.admin.status()?;
         let group = status.group("v3")?;
         assert_eq!(group.requests, group.direct_requests);
@@ -59,7 +59,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     fixture
         .registry
         .stdout(&["instance", "drain", SERVICE, "v3"]);
-    let what = "a rule's group has no ready instance: calls fail, unless the rule has a fallback";
+    let what = "requests fail if a rule has no ready instances and no fallback";
     table::row(what, &probes, |probe| {
         let call = |header| probe.call(&Request::with_header(header, "1"));
         wait_until("the fallback", || call("x-spare").is_to("v1").then_some(()));
@@ -80,7 +80,7 @@ fn route(fixture: &Fixture, flags: &[&str]) {
 
 fn no_request_is_lost(fixture: &Fixture, probes: &[Probe], rules: &[Rule]) {
     let request = Request::with_header("x-tester", "alice");
-    // A client connects to the registry with its first call.
+    // Send one request first to make sure that every client is connected to the registry.
     assert!(probes.iter().all(|probe| probe.call(&request).is_to("v1")));
     thread::scope(|scope| {
         let changes = scope.spawn(|| {
@@ -90,7 +90,7 @@ fn no_request_is_lost(fixture: &Fixture, probes: &[Probe], rules: &[Rule]) {
             }
         });
         table::row(
-            "failed while rules came and went 5 times",
+            "errors while adding and removing rules 5 times",
             probes,
             |probe| {
                 let mut requests = vec![probe.call(&request)];

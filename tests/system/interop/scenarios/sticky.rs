@@ -1,4 +1,4 @@
-//! Users stay on one release: by their bucket, and at an edge by a header or a cookie.
+//! Tests sticky routing by bucket, and by header or cookie at the edge.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use crate::table::{self, Cell};
 
 const USERS: usize = 100;
 
-/// The first and last buckets of the releases at 20 %.
+/// Each release's first and last bucket in a 20/80 split.
 const BUCKETS: [u32; 4] = [0, 1_999, 2_000, 9_999];
 
 pub(crate) fn run(installs: &Installs, directory: &Path) {
@@ -26,7 +26,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     fixture.admin.weights(&[("v1", 80), ("v3", 20)]);
     let probes = Probe::start_each(&Kind::CLIENTS, &test_env, &Setup::default());
     table::row(
-        "calls with a bucket that left its release",
+        "sticky requests routed to the wrong release",
         &probes,
         |probe| {
             let left = BUCKETS.into_iter().map(|bucket| {
@@ -43,7 +43,7 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
     );
 }
 
-/// Starts with v2 at 20 %, and rolls it back.
+/// Checks stickiness through Envoy as v2 goes from 20% to 60% and is then rolled back.
 fn at_edge(fixture: &Fixture, test_env: &TestEnv<'_>) {
     let by_cookie = Edge::start_with(test_env, "cookie", &["--sticky-cookie", "release"]);
     let by_header = Edge::with_own_listener(test_env, "header", &["--sticky-header", "x-user"]);
@@ -61,12 +61,12 @@ fn at_edge(fixture: &Fixture, test_env: &TestEnv<'_>) {
     }
     let releases = || -> Vec<String> {
         let responses = users.iter().map(|(edge, header)| {
-            // A user cannot choose the bucket with this header.
+            // The edge must ignore a bucket header supplied by the user.
             plain::get(edge.address(), SERVICE, &[header, "trimtab-bucket: 0"])
         });
         responses.map(|response| response.outcome()).collect()
     };
-    // Of the users of each edge.
+    // Count v2's users per edge. The two edges' users alternate in the list.
     let on_v2 = |releases: &[String]| {
         [0, 1].map(|edge| {
             let of_edge = releases.iter().skip(edge).step_by(2);
@@ -89,7 +89,7 @@ fn at_edge(fixture: &Fixture, test_env: &TestEnv<'_>) {
     let returned = pairs.filter(|(first, second)| *first == "v2" && *second != "v2");
     let returned = returned.count();
     table::row(
-        "users of an edge that returned to the old release while the share rose",
+        "sticky users sent back to the old release as the canary's weight rose",
         &[Kind::Envoy],
         |_| Cell::new(returned.to_string(), returned == 0),
     );

@@ -1,14 +1,14 @@
-//! Runs the code blocks of the tutorials in docs/start, and of docs/guides/sticky-routing.md.
+//! Runs the code blocks in the docs/start tutorials and docs/guides/sticky-routing.md.
 //!
-//! | first line of a block | use |
+//! | Info string | Handling |
 //! |---|---|
-//! | `sh`, and `sh python` or `sh node` | runs in one shell |
-//! | `sh install` | is skipped: the packages are installed |
-//! | `sh example` | is skipped: it is no step |
-//! | `text` | the output of the block before it |
-//! | `LANGUAGE FILE` | is saved as FILE |
+//! | `sh`, `sh python`, `sh node` | Run in a single shell, if the language matches |
+//! | `sh install` | Skipped, since the packages are preinstalled |
+//! | `sh example` | Skipped, since it isn't a tutorial step |
+//! | `text` | Compared with the previous block's output |
+//! | `LANGUAGE FILE` | Saved as FILE |
 //!
-//! The only change is the host: each run has its own loopback address.
+//! Blocks run verbatim, except that 127.0.0.1 is replaced with a unique loopback address.
 
 use std::fmt::Write;
 use std::fs;
@@ -95,7 +95,7 @@ fn follow(name: &str, language: &str, installs: &Installs, directory: &Path) {
     }
 }
 
-/// Runs a script. Then kills all processes that it started.
+/// Runs a script, then kills any processes it left behind.
 fn run(script: &str, installs: &Installs, directory: &Path) {
     let programs = [Path::new(TRIMTAB), &installs.python, &installs.envoy];
     let [trimtab, python, envoy] =
@@ -105,13 +105,13 @@ fn run(script: &str, installs: &Installs, directory: &Path) {
     shell.args(["-euxc", script]).current_dir(directory);
     shell.env("PATH", format!("{trimtab}:{python}:{path}:{envoy}"));
     shell.env("JAVA_TOOL_OPTIONS", JVM_OPTIONS.join(" "));
-    // The directory is in the Git tree of Trimtab.
+    // Stop Go from stamping binaries with the enclosing Trimtab repository's Git status.
     shell.env("GOFLAGS", "-buildvcs=false");
     shell.env("NODE_PATH", &installs.node_path);
     shell.stderr(log_file("shell", directory)).process_group(0);
     let mut shell = shell.spawn().expect("sh starts");
     let status = wait_at_most(SCRIPT_TIMEOUT, || shell.try_wait().expect("a status"));
-    // This fails if all processes of the group have ended.
+    // An error just means that every process has already exited.
     let _ = kill_process_group(Pid::from_child(&shell), Signal::KILL);
     let log = fs::read_to_string(directory.join("shell.log")).expect("a log");
     let has_passed = status.is_some_and(|status| status.success());

@@ -1,5 +1,5 @@
-//! gRPC clients below `trimtab run` need no bootstrap file. A client that has connected at its
-//! start can make its first call while the registry is away.
+//! Tests that gRPC clients under `trimtab run` need no bootstrap file, and that a client that
+//! connects on startup can send its first request during a registry outage.
 
 use std::path::Path;
 

@@ -1,7 +1,7 @@
-//! A rollout acts on the reports of each kind of caller.
+//! Tests that rollouts act on each client's load reports.
 //!
-//! The bad release fails every call, so a busy machine can only delay its verdict. Harder cases
-//! belong to server/rollout/tests/rollout, where time is simulated.
+//! The bad release fails every request, so a busy machine can delay the verdict but not change it.
+//! Subtler cases belong in server/rollout/tests/rollout, which uses simulated time.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::fixture::Fixture;
 use crate::installs::Installs;
 use crate::instances::SERVICE;
 
-/// These signals compare times or resources, and so would measure the machine.
+/// Ignores the timing and resource signals, which depend on machine load.
 const IGNORED: &str = "--ignore=latency,in-flight,service,cpu,resource-growth";
 
-/// Only a test that fails waits this long.
+/// A generous timeout that only a failing test reaches.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn with_client_crate(installs: &Installs, directory: &Path) {
@@ -41,8 +41,10 @@ pub(crate) fn empty_field(installs: &Installs, directory: &Path) {
     fixture.call(&[Kind::Crate], installs);
     let Rollout { state, message, .. } = roll_out(&fixture, "1h");
     assert_eq!(state, i32::from(RolloutState::RolledBack), "{message}");
-    let expected = "GetItem` lost the protobuf field number 1: it's missing from 0% of v1's responses and 100% of v2's";
+    let expected = "v2 is missing protobuf field 1 in `";
     assert!(message.contains(expected), "{message}");
+    let rates = "GetItem` responses: 100% are affected, compared with 0% for v1";
+    assert!(message.contains(rates), "{message}");
 }
 
 fn run(kind: Kind, installs: &Installs, directory: &Path) {
@@ -56,16 +58,16 @@ fn run(kind: Kind, installs: &Installs, directory: &Path) {
     assert_rolled_back(&fixture);
 }
 
-/// Starts a rollout of v2, which must be rolled back for its failed calls. Returns the reason.
+/// Rolls out v2, asserts that it's rolled back for its error rate and returns the message.
 pub(super) fn assert_rolled_back(fixture: &Fixture) -> String {
-    // No test lasts as long as this bake.
+    // Use a bake long enough that the rollout can't complete.
     let rollout = roll_out(fixture, "1h");
     assert_eq!(
         (rollout.state(), rollout.cause()),
         (RolloutState::RolledBack, RolloutCause::Analysis),
         "{rollout:?}"
     );
-    // The signal that has decided comes first.
+    // The deciding signal is listed first.
     let worse = rollout.targets[0]
         .analysis
         .iter()
@@ -78,8 +80,8 @@ pub(super) fn assert_rolled_back(fixture: &Fixture) -> String {
     rollout.message
 }
 
-/// Runs a rollout of v2 with one step, until it has shipped or is rolled back. A hold is no end:
-/// on a busy machine, the bake may have to wait for its calls.
+/// Runs a one-step rollout of v2 until it completes or is rolled back. Keeps waiting if it's held,
+/// since a busy machine may be slow to generate enough traffic.
 pub(super) fn roll_out(fixture: &Fixture, bake: &str) -> Rollout {
     let start = ["rollout", "start", SERVICE, "v2"];
     let plan = ["--steps=50%", "--step-time=2s", "--bake", bake, IGNORED];

@@ -1,5 +1,5 @@
-//! All instances of a release die while the registry has no quorum. The registry cannot remove
-//! them, but the callers stop calling them.
+//! Tests that callers route around a dead release even when the registry has lost quorum and can't
+//! remove its instances.
 
 use std::path::Path;
 
@@ -18,8 +18,7 @@ const XDS_CLIENTS: [Kind; 5] = [
     Kind::Envoy,
 ];
 
-/// The number of calls in 15 s. In this time, the remaining replica closes its xDS port and opens
-/// it again.
+/// At least 15 s of traffic, enough for the surviving replica to close and reopen its xDS port.
 const REQUESTS: usize = 15 * 300;
 
 pub(crate) fn run(installs: &Installs, directory: &Path) {
@@ -46,11 +45,11 @@ pub(crate) fn run(installs: &Installs, directory: &Path) {
             fixture.wait_for_convergence(caller, died, "to call the other release", |call| {
                 call.error.is_none()
             });
-        println!("  {}: the last call failed after {last:.1} s", caller.kind);
+        println!("  {}: last error after {last:.1} s", caller.kind);
     }
     let settled = now();
     for caller in &fixture.callers {
-        let what = format!("{REQUESTS} calls of {}", caller.kind);
+        let what = format!("{REQUESTS} requests from {}", caller.kind);
         let requests = wait_until(&what, || caller.requests.newest(REQUESTS, settled));
         let failed = requests.iter().filter(|call| call.error.is_some());
         println!(

@@ -1,4 +1,4 @@
-//! A caller: sends calls all the time, and records which instance answers each call.
+//! A caller that sends continuous traffic and records which instance serves each request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,20 +14,17 @@ use crate::actors::{SERVICE, wait_for_stdin_close};
 use crate::clock;
 use crate::record::{Call, CallResponse, Event, Recorder};
 
-/// The time between two calls. It is short, so that there are usually several calls between two
-/// changes.
+/// Interval between requests, short enough that each route usually serves several.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// A call without an answer within this time counts as failed.
+/// Requests that take longer than this count as failures.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// If a call has no answer after this time, the client also sends it to another endpoint. TCP waits
-/// longer before each retransmission, so after packet loss a connection can be silent for longer
-/// than [`REQUEST_TIMEOUT`].
+/// Delay before hedging a request to another endpoint. After packet loss, TCP's retransmission
+/// backoff can stall a connection for longer than [`REQUEST_TIMEOUT`].
 const HEDGE_AFTER: Duration = Duration::from_secs(2);
 
-/// The maximum number of concurrent calls. A caller starts only 500 calls within [`REQUEST_TIMEOUT`],
-/// so no call waits.
+/// Concurrency limit. Never reached, because only 500 requests start within [`REQUEST_TIMEOUT`].
 const IN_FLIGHT_MAX: u32 = 1_000;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -54,7 +51,7 @@ impl Caller {
             () = call_steadily(&balancer, &slots) => {}
             () = wait_for_stdin_close() => {}
         }
-        // All slots are free when the last call has ended.
+        // Wait for in-flight requests by acquiring every permit.
         let _all = slots
             .acquire_many(IN_FLIGHT_MAX)
             .await
@@ -103,7 +100,7 @@ async fn call(balancer: Balancer, item_id: u64, followed: u64) -> Call {
             instance: response.get_ref().instance_id.clone(),
         }),
         Ok(Err(status)) => Err(format!("{:?}: {}", status.code(), status.message())),
-        Err(_) => Err(format!("no answer within {REQUEST_TIMEOUT:?}")),
+        Err(_) => Err(format!("timed out after {REQUEST_TIMEOUT:?}")),
     };
     Call {
         started_at,

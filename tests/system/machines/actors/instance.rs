@@ -1,4 +1,4 @@
-//! An instance: serves the demo service, and keeps its registration alive.
+//! An instance that serves the demo service and keeps its lease alive.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub(crate) struct Instance {
 }
 
 impl Instance {
-    /// Serves until stdin closes. Then it ends without deregistration, like a killed process.
+    /// Serves until stdin closes, then exits without deregistering, as if it had been killed.
     pub(super) async fn run(self) {
         let listener = TcpListener::bind((self.host, 0))
             .await

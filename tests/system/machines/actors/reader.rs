@@ -1,4 +1,4 @@
-//! A reader: reads the service from each replica all the time, and watches it through each replica.
+//! A reader that continuously polls and watches the service on every replica.
 
 use std::time::Duration;
 
@@ -13,22 +13,22 @@ use crate::actors::{SERVICE, wait_for_stdin_close};
 use crate::clock;
 use crate::record::{Event, ObservedView, Recorder, ReplicaRead};
 
-/// The time between two reads from a replica, and the pause after a watch fails.
+/// Polling interval, also used as the backoff after a watch error.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The time limit of a read. A replica without a failure answers much faster.
+/// Read timeout, far longer than a healthy replica needs.
 const READ_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Reader {
-    /// The id and address of each replica.
+    /// Each replica's ID and address.
     pub(crate) replicas: Vec<(u64, String)>,
 }
 
 impl Reader {
     pub(super) async fn run(self) {
         for (id, address) in self.replicas {
-            // Reads and watches use separate clients, like two processes.
+            // Use separate clients for reads and watches, as if they were separate processes.
             let operator = || AdminClient::new(Replicas::parse(&address).expect("a valid address"));
             tokio::spawn(read(id, operator()));
             tokio::spawn(watch(id, operator()));
@@ -47,7 +47,7 @@ async fn read(replica: u64, operator: AdminClient) {
         let response = match response {
             Ok(Ok(view)) => Ok(view.revision),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("no answer".to_owned()),
+            Err(_) => Err("timed out".to_owned()),
         };
         let ended = clock::now();
         Recorder.record(&Event::ReplicaRead(ReplicaRead {

@@ -1,4 +1,4 @@
-//! A deploy script: reads the route, changes weights, rolls back, and records the answers.
+//! A deploy script that randomly reads, shifts and rolls back the route, recording each result.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::actors::{SERVICE, wait_for_stdin_close};
 use crate::clock;
 use crate::record::{Event, Recorder};
 
-/// The maximum time that a script waits until all callers use a change.
+/// How long to wait for all callers to ack a change.
 const ACK_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -29,11 +29,10 @@ pub(crate) struct Script {
     pub(crate) endpoints: String,
 }
 
-/// A running script.
 struct ScriptRunner {
     script: Script,
     operator: AdminClient,
-    /// The newest revision of the route that the script knows. `None`: the next request is a read.
+    /// The latest known route revision. If `None`, the next request must be a read.
     known: Option<u64>,
 }
 
@@ -49,7 +48,7 @@ impl Script {
         let over = wait_for_stdin_close();
         tokio::pin!(over);
         loop {
-            // A request is never cancelled, so that the script records every request.
+            // Stay outside the `select!`: a canceled request would be missing from the history.
             work.send_request().await;
             let pause = rand::random_range(20..150);
             tokio::select! {
@@ -60,7 +59,7 @@ impl Script {
     }
 }
 
-// === impl Work ===
+// === impl ScriptRunner ===
 
 impl ScriptRunner {
     async fn send_request(&mut self) {
@@ -110,13 +109,13 @@ impl ScriptRunner {
     fn options(&self) -> ChangeOptions {
         ChangeOptions {
             actor: self.script.name.clone(),
-            // Without this, the registry can refuse a change because instances are not ready.
+            // Bypass the guards, since injected faults can leave instances unready.
             force: true,
             ..ChangeOptions::default()
         }
     }
 
-    /// Random weights: all traffic to one group, or a split between two groups.
+    /// Returns random weights for either one or two groups.
     fn weights(&self) -> BTreeMap<String, u32> {
         let mut rng = rand::rng();
         let groups = &self.script.groups;
@@ -140,8 +139,7 @@ impl ScriptRunner {
             .ok()
             .filter(|(_, changes)| !changes.is_empty());
         let revision = changed.map(|(revision, _)| *revision);
-        // If nothing changed, the expected revision can be outdated. The script then reads the
-        // route again.
+        // If nothing changed, the known revision may be stale. Clearing it forces a read.
         self.known = revision;
         self.record(called, request, answered(outcome));
         if let Some(revision) = revision.filter(|_| rand::random_bool(0.5)) {
@@ -154,7 +152,7 @@ impl ScriptRunner {
         let is_read = matches!(request, RouteRequest::Read(_));
         let known = match response {
             Ok(response) => Some(response),
-            // The request had no effect, and cannot have one later.
+            // The request definitely wasn't applied and never will be.
             Err(error)
                 if is_read || matches!(error, Error::Unavailable { .. } | Error::Conflict(_)) =>
             {
@@ -176,8 +174,7 @@ impl ScriptRunner {
         }));
     }
 
-    /// Waits until all callers use `revision`, for at most [`ACK_TIMEOUT`]. Records an event
-    /// if they do.
+    /// Records a confirmation if all callers ack `revision` within [`ACK_TIMEOUT`].
     async fn confirm(&self, revision: u64) {
         let mut acks = self.operator.acks(&[SERVICE.to_owned()], revision);
         let confirmed = async {
@@ -204,8 +201,8 @@ fn share(rng: &mut impl Rng) -> u32 {
     rng.random_range(1..TOTAL_BASIS_POINTS)
 }
 
-/// Converts the outcome of a change. A refusal and a wrong expected revision are answers. Other
-/// errors stay errors.
+/// Converts a change's outcome for the linearizability checker, treating rejections and revision
+/// mismatches as definite responses rather than errors.
 fn answered(outcome: Result<Changes, Error>) -> Result<RouteResponse, Error> {
     match outcome {
         Ok((revision, changes)) => Ok(match changes.first() {
@@ -218,8 +215,8 @@ fn answered(outcome: Result<Changes, Error>) -> Result<RouteResponse, Error> {
     }
 }
 
-/// The answer for a conflict because of a wrong expected revision. `None` for other conflicts. Only
-/// the error message contains the current revision.
+/// Parses a revision mismatch, or returns `None` for any other conflict. The current revision is
+/// only available from the error message.
 fn mismatch(reason: &str) -> Option<RouteResponse> {
     let (_, rest) = reason.split_once("is at revision ")?;
     let (current, _) = rest.split_once(',')?;
@@ -234,7 +231,7 @@ fn observed(revision: u64, route: &Route) -> Routes {
     Routes::from([(SERVICE.to_owned(), ObservedRoute { revision, route })])
 }
 
-/// The weights of a route as text. Equal routes have equal texts.
+/// Formats weights canonically, so that routes can be compared as strings.
 pub(crate) fn text(weights: &BTreeMap<String, u32>) -> String {
     format!("{weights:?}")
 }

@@ -1,4 +1,4 @@
-//! Checks the callers: calls succeed and go to a group with weight in the route. No caller returns
+//! Checks that every request succeeds and reaches a weighted group, and that callers never revert
 //! to an older route.
 
 use std::time::Duration;
@@ -9,8 +9,8 @@ use crate::oracles::{Counts, History, Violations};
 use crate::record::{Call, Event};
 use crate::stalls;
 
-/// The maximum time between two successful calls of a caller. A caller starts 50 calls a second,
-/// but a busy machine can delay the caller itself.
+/// Maximum gap between a caller's successful requests. Callers send 50 per second, but can be
+/// starved of CPU on a busy machine.
 const GAP_MAX: Duration = Duration::from_secs(5);
 
 pub(super) fn check(history: &History, violations: &mut Violations, counts: &mut Counts) {
@@ -26,7 +26,7 @@ pub(super) fn check(history: &History, violations: &mut Violations, counts: &mut
                 Ok(response) => response,
                 Err(reason) => {
                     violations.add(
-                        "every call is answered",
+                        "every request succeeds",
                         format!("{caller}, at {}: {reason}", call.started_at),
                     );
                     continue;
@@ -34,7 +34,7 @@ pub(super) fn check(history: &History, violations: &mut Violations, counts: &mut
             };
             if response.revision < call.followed {
                 violations.add(
-                    "calls follow the newest view",
+                    "requests use the latest view",
                     format!("{caller}: {call:?}"),
                 );
             }
@@ -42,14 +42,14 @@ pub(super) fn check(history: &History, violations: &mut Violations, counts: &mut
             let must = must.checked_sub(1).map_or(0, |last| confirmed[last].1);
             if response.revision < must {
                 violations.add(
-                    "no call by an older view after its ack",
+                    "no stale routing after an ack",
                     format!("{caller}: revision {must} was confirmed, then {call:?}"),
                 );
             }
             let route = routes.at(response.revision);
             if route.is_some_and(|route| !route.contains(&format!("{:?}", response.group))) {
                 violations.add(
-                    "a group at 0 gets nothing",
+                    "unweighted groups get no traffic",
                     format!("{caller}, {route:?}: {call:?}"),
                 );
             }
@@ -64,8 +64,8 @@ fn call(event: &Event) -> Option<&Call> {
     }
 }
 
-/// Pairs of a time and a revision, sorted by time. At this time, the registry had confirmed that
-/// all callers use at least this revision.
+/// Returns `(time, revision)` pairs in time order, giving the highest revision that all callers
+/// were confirmed to be using by that time.
 fn confirmations(history: &History) -> Vec<(u64, u64)> {
     let mut all: Vec<(u64, u64)> = (history.scripts.values().flatten())
         .filter_map(|event| match event {
@@ -94,8 +94,8 @@ fn check_progress(caller: &str, requests: &[&Call], violations: &mut Violations)
         if gap > micros(GAP_MAX) {
             let gap = Duration::from_micros(gap);
             violations.add(
-                "traffic goes on",
-                format!("{caller}: no answer for {gap:?} from {}", two[0]),
+                "traffic keeps flowing",
+                format!("{caller}: no response for {gap:?} from {}", two[0]),
             );
         }
     }
@@ -109,7 +109,7 @@ fn check_monotonic(caller: &str, events: &[Event], violations: &mut Violations) 
         };
         if *revision < newest {
             violations.add(
-                "no caller goes back",
+                "caller revisions never decrease",
                 format!("{caller}: from {newest} to {revision}"),
             );
         }

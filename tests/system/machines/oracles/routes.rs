@@ -1,5 +1,4 @@
-//! Checks that the registry's history of route changes contains all acknowledged changes, with the
-//! acknowledged routes.
+//! Checks that every acknowledged change appears in the registry's history with the same route.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +11,7 @@ use crate::record::Event;
 /// The route at each revision.
 pub(super) struct Routes {
     by_revision: BTreeMap<u64, String>,
-    /// The oldest revision in the registry's history. The registry deletes older changes, so they
-    /// can be missing here.
+    /// The oldest revision that the registry still retains. Earlier changes may be missing.
     complete_from: u64,
 }
 
@@ -36,7 +34,7 @@ impl Routes {
         }
     }
 
-    /// The route at a revision. `None` if it is unknown.
+    /// Returns the route at `revision`, if known.
     pub(super) fn at(&self, revision: u64) -> Option<&String> {
         if revision < self.complete_from {
             return self.by_revision.get(&revision);

@@ -1,6 +1,8 @@
-//! Checks the views of the replicas. Live instances stay, and killed instances are removed in time.
-//! No replica returns to an older revision. Replicas without a failure answer reads and show
-//! changes without a long delay.
+//! Checks the views that replicas serve:
+//!
+//! - Live instances are never removed, and killed ones are removed in time.
+//! - Revisions never decrease.
+//! - Healthy replicas keep serving reads and delivering changes promptly.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,8 +14,8 @@ use crate::oracles::{Counts, History, Violations};
 use crate::record::{Event, ObservedView, ReplicaRead};
 use crate::stalls;
 
-/// The maximum time between two answers of a replica, and the maximum delay of a change in its
-/// watches. A replica without a failure is much faster, even on a busy machine.
+/// Maximum gap between successful reads, and maximum watch latency. Healthy replicas are much
+/// faster, even on a busy machine.
 const GAP_MAX: Duration = Duration::from_secs(5);
 
 pub(super) fn check(history: &History, violations: &mut Violations, counts: &mut Counts) {
@@ -63,7 +65,7 @@ fn check_monotonic(
         let newest = newest.entry(key).or_default();
         if revision < *newest {
             violations.add(
-                "no replica goes back",
+                "replica revisions never decrease",
                 format!("{key:?}: from {newest} to {revision}"),
             );
         }
@@ -90,7 +92,7 @@ fn check_live_instances_kept(
                 "{id} is missing on replica {replica} at revision {revision}, at {}",
                 observed_view.at
             );
-            violations.add("no living instance is removed", text);
+            violations.add("live instances are never removed", text);
         }
     }
 }
@@ -109,7 +111,10 @@ fn check_dead_instances_removed(
                 if after <= history.removal_timeout + stalls::within(*killed, killed + after) => {}
             after => {
                 let after = after.map(Duration::from_micros);
-                violations.add("the dead go", format!("{id} was removed after {after:?}"));
+                violations.add(
+                    "dead instances are removed",
+                    format!("{id} was removed after {after:?}"),
+                );
             }
         }
     }
@@ -125,8 +130,11 @@ fn check_read_progress(replica: u64, reads: &[&ReplicaRead], violations: &mut Vi
         if gap > micros(GAP_MAX) {
             let gap = Duration::from_micros(gap);
             violations.add(
-                "reads go on",
-                format!("replica {replica} was silent for {gap:?} from {}", two[0]),
+                "reads stay available",
+                format!(
+                    "replica {replica} was unresponsive for {gap:?} from {}",
+                    two[0]
+                ),
             );
         }
     }
@@ -161,7 +169,7 @@ fn check_watch_progress(
         if first.is_none_or(|at| at > by(at)) {
             let late = first.map(|at| Duration::from_micros(at.saturating_sub(returned)));
             let text = format!("replica {replica} showed revision {revision} after {late:?}");
-            violations.add("watches go on", text);
+            violations.add("watches stay current", text);
         }
     }
 }

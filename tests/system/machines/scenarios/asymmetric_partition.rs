@@ -1,5 +1,4 @@
-//! The leader receives no packets from the other replicas, but they receive its packets. Then the
-//! reverse.
+//! Partitions the leader in one direction at a time: first inbound, then outbound.
 
 use std::path::Path;
 use std::time::Duration;
@@ -32,5 +31,5 @@ pub(super) fn run(directory: &Path) -> String {
         fixture.network.unblock(&host(leader), &host(*other));
     }
     let counts = fixture.finish();
-    format!("changes went on after {deaf:.1?} deaf, {mute:.1?} mute; {counts}")
+    format!("writes resumed after {deaf:.1?} (inbound), {mute:.1?} (outbound); {counts}")
 }

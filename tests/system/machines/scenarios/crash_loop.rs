@@ -1,4 +1,4 @@
-//! One replica after the other is killed and restarted. Then all replicas are killed at once.
+//! Kills and restarts each replica in turn, then all of them together.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use trimtab_tests::eventually::wait_until;
 
 use crate::fixture::{Fixture, Settings};
 
-/// The duration of the loop.
+/// How long to keep cycling through the replicas.
 const TIME: Duration = Duration::from_secs(15);
 
 pub(super) fn run(directory: &Path) -> String {
@@ -22,7 +22,7 @@ pub(super) fn run(directory: &Path) -> String {
         kills += 1;
         fixture.wait_for_change();
         fixture.replicas.start(&fixture.network, id);
-        back(&fixture, id);
+        wait_until_serving(&fixture, id);
     }
     for id in fixture.replicas.ids() {
         fixture.replicas.kill(id);
@@ -35,8 +35,8 @@ pub(super) fn run(directory: &Path) -> String {
     format!("{kills} kills; {counts}")
 }
 
-/// Waits until a restarted replica answers. It answers only when it has caught up.
-fn back(fixture: &Fixture, id: u64) {
+/// Waits for a restarted replica to serve reads, which it only does once it has caught up.
+fn wait_until_serving(fixture: &Fixture, id: u64) {
     wait_until(&format!("replica {id} to answer"), || {
         fixture.replicas.view(&fixture.network, id)
     });

@@ -1,5 +1,5 @@
-//! The disk of the leader is full for some seconds. The replica leaves consensus, serves reads, and
-//! recovers.
+//! Fills the leader's disk for a few seconds. The replica must suspend Raft, keep serving reads and
+//! then recover.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
@@ -11,7 +11,7 @@ use trimtab_tests::eventually::wait_until;
 
 use crate::fixture::{Fixture, Settings};
 
-/// The size of the disk of each replica. The data of this scenario needs only a small part of it.
+/// Disk size per replica, far more than the scenario's data needs.
 const DISK: &str = "32m";
 
 pub(super) fn run(directory: &Path) -> String {
@@ -40,21 +40,21 @@ pub(super) fn run(directory: &Path) -> String {
     fixture.replicas.leader(&fixture.network, &others);
     assert!(
         fixture.replicas.view(&fixture.network, leader).is_some(),
-        "replica {leader} does not answer"
+        "replica {leader} is not serving reads"
     );
     fixture.run_for(Duration::from_secs(3));
     std::fs::remove_file(&ballast).expect("the file is removed");
-    wait_until("the replica to continue", || {
+    wait_until("the replica to resume", || {
         halted(&fixture, leader).filter(String::is_empty)
     });
     until_readiness(&fixture, "200");
-    // The replica must not continue while the disk is full.
+    // More than one recovery would mean that the replica resumed while the disk was still full.
     let returns = fixture
         .replicas
-        .count_log_lines(leader, "the disk works again; this replica continues");
-    assert_eq!(returns, 1, "replica {leader} must continue exactly once");
+        .count_log_lines(leader, "storage recovered");
+    assert_eq!(returns, 1, "replica {leader} must resume exactly once");
     let counts = fixture.finish();
-    format!("{reason:?}, changes went on after {outage:.1?}; {counts}")
+    format!("{reason:?}, writes resumed after {outage:.1?}; {counts}")
 }
 
 /// Writes a file until the disk is full.
@@ -71,7 +71,7 @@ fn fill(path: &Path) {
     }
 }
 
-/// The alarm of a halted replica. Empty if the replica is not halted, `None` if it does not answer.
+/// Returns the replica's halted alarm (empty if there is none), or `None` if it doesn't respond.
 fn halted(fixture: &Fixture, id: u64) -> Option<String> {
     let status: Value = fixture.replicas.status(&fixture.network, id)?;
     let mut alarms = status["alarms"]

@@ -1,5 +1,4 @@
-//! The leader loses its network for some seconds. The other replicas elect a new leader, and an
-//! instance is killed.
+//! Disconnects the leader for a few seconds, and kills an instance once a new leader is elected.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,5 +19,5 @@ pub(super) fn run(directory: &Path) -> String {
     fixture.run_for(Duration::from_secs(5));
     fixture.network.plug(&host(leader));
     let counts = fixture.finish();
-    format!("changes went on after {outage:.1?}; {counts}")
+    format!("writes resumed after {outage:.1?}; {counts}")
 }

@@ -1,5 +1,4 @@
-//! A new replica joins and gets a vote. Then the leader is removed from the cluster. Requests
-//! continue meanwhile.
+//! Adds a replica, promotes it to a voter and removes the leader, all under load.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,11 +8,10 @@ use trimtab_tests::eventually::wait_until;
 use crate::fixture::{Fixture, Settings};
 use crate::replicas::host;
 
-/// The id of the new replica. The first replicas have the ids 1 to 3.
+/// The new replica's ID. The original replicas are 1 to 3.
 const NEW: u64 = 4;
 
-/// The pause after each membership change. It is long enough for some route changes and some
-/// hundred calls.
+/// Pause after each membership change, enough for several route changes and a few hundred requests.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 pub(super) fn run(directory: &Path) -> String {
@@ -26,7 +24,7 @@ pub(super) fn run(directory: &Path) -> String {
     let address = fixture.replicas.address(NEW);
     change(&fixture, &["add", &address]);
     fixture.wait_for_change();
-    // This succeeds as soon as the new replica has caught up.
+    // Promotion is retried until the new replica has caught up.
     change(&fixture, &["promote", &NEW.to_string()]);
     fixture.run_for(SETTLE_TIME);
     let removed = fixture.leader();
@@ -37,10 +35,10 @@ pub(super) fn run(directory: &Path) -> String {
     fixture.run_for(SETTLE_TIME);
     assert_ne!(fixture.leader(), removed);
     let counts = fixture.finish();
-    format!("replica {NEW} for {removed}, changes went on after {outage:.1?}; {counts}")
+    format!("replica {NEW} replaced {removed}, writes resumed after {outage:.1?}; {counts}")
 }
 
-/// Repeats a `trimtab cluster` command until it succeeds.
+/// Retries a `trimtab cluster` command until it succeeds.
 fn change(fixture: &Fixture, message: &[&str]) {
     let arguments: Vec<&str> = ["cluster"].iter().chain(message).copied().collect();
     let ids = fixture.replicas.ids();
@@ -58,7 +56,7 @@ fn change(fixture: &Fixture, message: &[&str]) {
     wait_until(&format!("trimtab {}", arguments.join(" ")), request);
     if !output.is_empty() {
         println!(
-            "  at first, trimtab {}: {}",
+            "  retried trimtab {}: {}",
             arguments.join(" "),
             output.trim()
         );

@@ -1,5 +1,4 @@
-//! Replicas and instances lose a fifth of their packets. If the kernel supports netem, the other
-//! packets are delayed.
+//! Injects 20% packet loss on replicas and instances, plus latency if the kernel supports netem.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +13,7 @@ const DELAY_MS: u32 = 10;
 pub(super) fn run(directory: &Path) -> String {
     let loss_tool = network::loss_tool().expect("tc netem or iptables, to lose packets");
     let settings = Settings {
-        // After packet loss, TCP retransmits keepalives with growing delays.
+        // Allow for TCP's retransmission backoff delaying keepalives.
         ttl: Duration::from_secs(12),
         ..Settings::default()
     };
@@ -33,9 +32,9 @@ pub(super) fn run(directory: &Path) -> String {
     }
     let counts = fixture.finish();
     let how = match loss_tool {
-        LossTool::Netem => format!("{LOST_PERCENT} % lost, {DELAY_MS} ms late (netem)"),
+        LossTool::Netem => format!("{LOST_PERCENT}% loss, {DELAY_MS} ms delay (netem)"),
         LossTool::Statistic => {
-            format!("{LOST_PERCENT} % lost (iptables; no netem here, so none was late)")
+            format!("{LOST_PERCENT}% loss, no delay (iptables; netem is unavailable)")
         }
     };
     format!("{how}; {counts}")

@@ -1,12 +1,12 @@
-//! The leader has no connection to two of three zones. Their keepalives go to other replicas. No
-//! instance is removed.
+//! Partitions the leader from two of the three zones. Their instances must stay registered by
+//! sending keepalives through other replicas.
 
 use std::path::Path;
 
 use crate::fixture::{Fixture, Settings, ZONES};
 use crate::replicas::host;
 
-/// The zones without a connection to the leader. They have two thirds of the instances.
+/// The zones cut off from the leader, which hold two thirds of the instances.
 const PARTITIONED_ZONES: [&str; 2] = [ZONES[0], ZONES[1]];
 
 pub(super) fn run(directory: &Path) -> String {
@@ -16,7 +16,7 @@ pub(super) fn run(directory: &Path) -> String {
     for zone in PARTITIONED_ZONES {
         fixture.network.partition(&host(leader), zone);
     }
-    // Longer than the TTL: without keepalives through other replicas, the leases would expire.
+    // Outlast the TTL, so that leases expire unless keepalives are being forwarded.
     fixture.run_for(fixture.settings.ttl.mul_f64(1.5));
     for zone in PARTITIONED_ZONES {
         fixture.network.heal(&host(leader), zone);

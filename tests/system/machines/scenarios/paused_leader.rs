@@ -1,5 +1,5 @@
-//! The process of the leader is stopped for two TTLs or longer, then the process of a follower. No
-//! live instance is removed, even with the shortest TTL.
+//! Freezes the leader and then a follower, each for at least two TTLs. Live instances must stay
+//! registered even at the minimum TTL.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::fixture::{Fixture, Settings};
 pub(super) fn run(directory: &Path) -> String {
     let settings = Settings {
         ttl: Duration::from_secs(3),
-        // A short hold: mass-expiry protection alone would not keep the instances registered.
+        // Keep the hold short so that mass-expiry protection can't mask a failure.
         mass_expiry_hold: Duration::from_secs(1),
         ..Settings::default()
     };
@@ -31,5 +31,5 @@ pub(super) fn run(directory: &Path) -> String {
     fixture.run_for(settings.ttl.mul_f64(2.0));
     fixture.replicas.signal(follower, Signal::CONT);
     let counts = fixture.finish();
-    format!("changes went on after {outage:.1?}; {counts}")
+    format!("writes resumed after {outage:.1?}; {counts}")
 }

@@ -1,5 +1,4 @@
-//! Two of three replicas lose their network. No change is acknowledged, but reads and calls
-//! continue.
+//! Disconnects two of three replicas. Writes must stop while reads and traffic continue.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +17,7 @@ pub(super) fn run(directory: &Path) -> String {
         fixture.network.unplug(&host(*other));
     }
     let lost = clock::now();
-    // Longer than the TTL. Without a quorum, the registry cannot remove instances.
+    // Outlast the TTL to check that leases don't expire without a quorum.
     fixture.run_for(fixture.settings.ttl.mul_f64(1.5));
     let knows = || {
         let status = fixture.replicas.status(&fixture.network, kept)?;
@@ -31,7 +30,7 @@ pub(super) fn run(directory: &Path) -> String {
     let view = fixture.replicas.view(&fixture.network, kept);
     assert!(
         view.is_some(),
-        "replica {kept} does not answer without a quorum"
+        "replica {kept} is not serving reads without a quorum"
     );
     let back = clock::now();
     for other in &others {
@@ -46,5 +45,5 @@ pub(super) fn run(directory: &Path) -> String {
     let outage = fixture.wait_for_change();
     let counts = fixture.finish();
     let without = Duration::from_micros(back - lost);
-    format!("{without:.1?} without quorum, changes went on {outage:.1?} after; {counts}")
+    format!("{without:.1?} without quorum, writes resumed {outage:.1?} later; {counts}")
 }

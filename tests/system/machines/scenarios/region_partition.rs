@@ -1,5 +1,5 @@
-//! Two regions have links in both directions, and the network between them is cut for a minute.
-//! Both ship and roll back in that time, and a failover works afterwards without a repair.
+//! Partitions two mutually linked regions for a minute. Both must still be able to deploy and roll
+//! back, and failover must recover automatically afterward.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::replicas::{PORT, TRIMTAB};
 
 const PARTITION_DURATION: Duration = Duration::from_secs(60);
 
-/// One host with a registry, on which all processes of a region run.
+/// A region whose registry and other processes all run on one host.
 struct Region<'a> {
     name: &'static str,
     network: &'a Network,
@@ -64,9 +64,9 @@ pub(crate) fn run(_: &Path) -> String {
     assert_eq!(here.map(Process::terminate), [Some(0); 2]);
     assert!(
         (0..2_000).any(|_| next_release() == "v2"),
-        "no call went to west"
+        "no requests failed over to west"
     );
-    format!("both links worked again {recovery:.1?} after the cut had ended")
+    format!("both links recovered {recovery:.1?} after the partition healed")
 }
 
 impl<'a> Region<'a> {

@@ -1,5 +1,5 @@
-//! No replica reaches one zone, but callers do. The instances of the zone become SUSPECT, stay
-//! registered, and recover.
+//! Partitions one zone from the replicas but not from callers. Its instances must become suspect,
+//! stay registered and then recover.
 
 use std::path::Path;
 
@@ -12,8 +12,7 @@ const PARTITIONED_ZONE: &str = ZONES[1];
 
 pub(super) fn run(directory: &Path) -> String {
     let settings = Settings {
-        // Mass-expiry protection of a zone needs at least 3 silent instances. With this setting, a
-        // zone has 4.
+        // Run 4 instances per zone, since mass-expiry protection needs at least 3 to go missing.
         per_zone: 2,
         ..Settings::default()
     };
@@ -23,18 +22,20 @@ pub(super) fn run(directory: &Path) -> String {
         fixture.network.partition(&host(id), PARTITIONED_ZONE);
     }
     wait_until("only the instances of the zone to be suspect", || {
-        of_zone(&fixture, "suspect")
+        zone_has_status(&fixture, "suspect")
     });
     fixture.run_for(settings.ttl.mul_f64(1.5));
     for id in fixture.replicas.ids() {
         fixture.network.heal(&host(id), PARTITIONED_ZONE);
     }
-    wait_until("all instances to be ready", || of_zone(&fixture, "ready"));
+    wait_until("all instances to be ready", || {
+        zone_has_status(&fixture, "ready")
+    });
     fixture.finish().to_string()
 }
 
 /// Returns `Some` if all instances of the zone have this status and all other instances are ready.
-fn of_zone(fixture: &Fixture, status: &str) -> Option<()> {
+fn zone_has_status(fixture: &Fixture, status: &str) -> Option<()> {
     let statuses = fixture.statuses(1)?;
     let mut all = statuses.iter();
     let fits = all.all(|(id, is)| {
