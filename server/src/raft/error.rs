@@ -6,7 +6,7 @@ use trimtab_registry::replica::ReplicaId;
 use super::entry::EntryError;
 use super::message::MessageError;
 use crate::raft::conf_change::ChangeError;
-use crate::raft::storage::error::{REPLACE_REPLICA, readmit_steps};
+use crate::raft::storage::error::{REPLACE_REPLICA, StorageError, readmit_steps};
 
 /// An error from a proposal or linearizable read.
 ///
@@ -62,7 +62,7 @@ pub enum DeliverError {
 }
 
 /// An unrecoverable error that stops the replica.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum FatalError {
     #[error("failed to apply committed entry {index}: {source}")]
     UnreadableEntry { index: u64, source: EntryError },
@@ -75,8 +75,8 @@ pub enum FatalError {
         "replica {id} was removed from the cluster and has stopped. To bring it back, {}", readmit_steps(.id)
     )]
     Removed { id: ReplicaId },
-    #[error("failed to load the snapshot at index {index}: {reason}")]
-    Snapshot { index: u64, reason: String },
+    #[error("failed to load the snapshot at index {index}: {source}")]
+    Snapshot { index: u64, source: EntryError },
     #[error(
         "this replica's data directory was emptied or replaced: it acknowledged entries up to \
          {acknowledged}, but its log ends at {last}. Restart it with the original directory. If \
@@ -100,11 +100,13 @@ pub enum FatalError {
         commit: u64,
         leader: ReplicaId,
     },
-    #[error("{0}")]
-    Storage(String),
+    #[error(transparent)]
+    Storage(StorageError),
     /// The Raft library rejected its configuration or state.
     #[error("Raft has stopped: {0}")]
-    Raft(String),
+    Raft(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("Raft has stopped: entry {index} is not in the log")]
+    MissingEntry { index: u64 },
     #[error("Raft panicked: {0}; please report this and include the logs")]
     Panicked(String),
 }

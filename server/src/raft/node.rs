@@ -122,10 +122,7 @@ impl Replica {
     /// during the first few rounds.
     pub fn new(config: &ReplicaConfig, restored: PersistedState) -> Result<Self, FatalError> {
         let index = restored.snapshot.get_metadata().index;
-        let unusable = |error: EntryError| FatalError::Snapshot {
-            index,
-            reason: error.to_string(),
-        };
+        let unusable = |source: EntryError| FatalError::Snapshot { index, source };
         let state = read_snapshot(&restored.snapshot).map_err(unusable)?;
 
         let hard_state = restored.hard_state;
@@ -143,7 +140,7 @@ impl Replica {
             log,
             &logger::forward_to_tracing(),
         )
-        .map_err(|error| FatalError::Raft(error.to_string()))?;
+        .map_err(|error| FatalError::Raft(error.into()))?;
 
         let role_state = role_state(&node);
         let mut replica = Self {

@@ -469,7 +469,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.ticks_to_file_check = FILE_CHECK_TICKS;
         match self.parts.store.storage().check_files() {
             Ok(()) => Ok(()),
-            Err(error) => self.store_failed(&error),
+            Err(error) => self.store_failed(error),
         }
     }
 }

@@ -99,7 +99,7 @@ impl Host {
             return Ok(None);
         }
         let message = message::decode(bytes)
-            .map_err(|error| FatalError::Raft(format!("invalid Raft message: {error}")))?;
+            .map_err(|error| FatalError::Raft(format!("invalid Raft message: {error}").into()))?;
         if !unchecked && !self.is_sender_accepted(from_disk, &message) {
             return Ok(None);
         }

@@ -79,7 +79,7 @@ impl Replica {
             .node
             .store()
             .compaction_point(index, self.trailing_entries, TRAILING_BYTES_MAX)
-            .ok_or_else(|| FatalError::Raft(format!("entry {index} is not in the log")))?;
+            .ok_or(FatalError::MissingEntry { index })?;
         Ok(Some(Compaction {
             snapshot,
             snapshot_bytes,
@@ -124,10 +124,9 @@ impl Replica {
         let is_same = |state: &State| state.registry.applied().index == index;
         let state = match self.received_snapshot.take().filter(is_same) {
             Some(state) => state,
-            None => read_snapshot(&snapshot).map_err(|error| FatalError::Snapshot {
-                index,
-                reason: error.to_string(),
-            })?,
+            None => {
+                read_snapshot(&snapshot).map_err(|source| FatalError::Snapshot { index, source })?
+            }
         };
 
         self.registry = state.registry;

@@ -25,7 +25,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 if let Some(save) = batch.save
                     && let Err(error) = self.save(save)
                 {
-                    return self.store_failed(&error);
+                    return self.store_failed(error);
                 }
 
                 self.send(batch.messages_after_save);

@@ -122,7 +122,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 self.parts.transport.send(*message);
                 Ok(())
             }
-            Err(error) => self.store_failed(&error),
+            Err(error) => self.store_failed(error),
         }
     }
 
@@ -138,7 +138,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             base, hard_state, ..
         } = compaction;
         if let Err(error) = self.parts.store.compact(file, base, &hard_state) {
-            return self.store_failed(&error);
+            return self.store_failed(error);
         }
 
         self.replica.compacted(compaction);

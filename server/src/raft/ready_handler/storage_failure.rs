@@ -95,7 +95,7 @@ impl From<StorageError> for ReopenError {
         if error.is_transient() {
             Self::Retry(error)
         } else {
-            Self::Fatal(FatalError::Storage(error.to_string()))
+            Self::Fatal(FatalError::Storage(error))
         }
     }
 }
@@ -119,9 +119,9 @@ impl StorageFailure {
 impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// Handles a storage error. Transient errors suspend this replica's participation in consensus,
     /// and all others are fatal.
-    pub(super) fn store_failed(&mut self, error: &StorageError) -> Result<(), FatalError> {
+    pub(super) fn store_failed(&mut self, error: StorageError) -> Result<(), FatalError> {
         if !error.is_transient() {
-            return Err(FatalError::Storage(error.to_string()));
+            return Err(FatalError::Storage(error));
         }
 
         // Hand off leadership before halting, so that the successor doesn't have to wait for an
@@ -130,7 +130,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             self.parts.transport.send(timeout_now);
         }
 
-        let reason = self.describe_failure(error);
+        let reason = self.describe_failure(&error);
         tracing::error!(reason, "storage failed; suspending Raft on this replica");
         self.proposals.fail(&reason);
         self.proposals.fail_changes(&reason);
@@ -246,7 +246,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.parts.store.reopen()?;
         let saved = self.parts.store.load()?;
         if let Some(Err(error)) = saved.as_ref().map(message::check_entries) {
-            return Err(ReopenError::Fatal(FatalError::Raft(error.to_string())));
+            return Err(ReopenError::Fatal(FatalError::Raft(error.into())));
         }
 
         // A replica that has lost its vote or acknowledged entries must stop. It could otherwise

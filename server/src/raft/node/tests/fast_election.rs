@@ -11,7 +11,7 @@ fn led_by_one(size: u64) -> Cluster {
 }
 
 fn kill(cluster: &mut Cluster, id: u64) {
-    let fatal = FatalError::Raft("killed".to_owned());
+    let fatal = FatalError::Raft("killed".into());
     cluster.members.get_mut(&id).expect("a member").fatal = Some(fatal);
 }
 

@@ -231,7 +231,7 @@ fn removed_replica_stops_when_it_learns_of_the_removal() {
     cluster.assert_converged();
     assert_eq!(cluster.voters(2), [1, 2, 4]);
     if let Some(fatal) = cluster.fatal(3) {
-        assert_eq!(*fatal, FatalError::Removed { id: ReplicaId(3) });
+        assert!(matches!(fatal, FatalError::Removed { id: ReplicaId(3) }));
         assert!(fatal.to_string().contains("trimtab cluster readmit 3"));
     }
 }
@@ -268,7 +268,7 @@ fn next_leader_ends_a_joint_configuration() {
         assert!(voters == [1, 2, 3] || voters == [1, 2, 4], "{voters:?}");
         for id in voters {
             assert_eq!(cluster.instances(id), 2, "{deliveries}");
-            assert_eq!(cluster.fatal(id), None);
+            assert_eq!(cluster.fatal(id).map(ToString::to_string), None);
         }
     }
     assert!(joint > 0, "no run crashed during the joint configuration");
@@ -297,13 +297,13 @@ fn removed_leader_stops_and_the_others_continue() {
     }
     // If replica 3 failed now, replica 1 could not be elected without replica 2.
     assert!(cluster.at(2).is_removed());
-    assert_eq!(cluster.fatal(2), None);
+    assert_eq!(cluster.fatal(2).map(ToString::to_string), None);
     cluster.heal();
     cluster.tick(60);
-    assert_eq!(
+    assert!(matches!(
         cluster.fatal(2),
-        Some(&FatalError::Removed { id: ReplicaId(2) })
-    );
+        Some(FatalError::Removed { id: ReplicaId(2) })
+    ));
     let leader = cluster.wait_for_leader(&[1, 3]);
     cluster.propose_all(leader, 1..=1);
     cluster.assert_converged();
@@ -353,10 +353,10 @@ fn leader_that_removed_itself_stays_until_a_majority_knows() {
     cluster.propose_all(leader, 1..=1);
     cluster.tick(5);
     assert_eq!(cluster.voters(leader), [2, 3]);
-    assert_eq!(
+    assert!(matches!(
         cluster.fatal(1),
-        Some(&FatalError::Removed { id: ReplicaId(1) })
-    );
+        Some(FatalError::Removed { id: ReplicaId(1) })
+    ));
 }
 
 #[test]
@@ -455,10 +455,10 @@ fn last_voter_knows_of_a_removal_before_the_removed_replica_does() {
         Ok(ChangeProposal::Appended)
     );
     cluster.settle();
-    assert_eq!(
+    assert!(matches!(
         cluster.fatal(2),
-        Some(&FatalError::Removed { id: ReplicaId(2) })
-    );
+        Some(FatalError::Removed { id: ReplicaId(2) })
+    ));
     // After a restart, replica 1 must not need the removed replica's vote.
     cluster.restart(1);
     cluster.wait_for_leader(&[1]);
@@ -508,7 +508,7 @@ fn reused_id_with_new_disk_is_accepted() {
     cluster.tick(5);
     cluster.change(1, &promote(3));
     cluster.assert_converged();
-    assert_eq!(cluster.fatal(3), None);
+    assert_eq!(cluster.fatal(3).map(ToString::to_string), None);
     assert_eq!(cluster.instances(3), 15);
     assert_eq!(cluster.voters(3), [1, 2, 3]);
 }
