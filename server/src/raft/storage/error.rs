@@ -25,12 +25,12 @@ pub(crate) fn readmit_steps(id: &ReplicaId) -> String {
 /// be assumed to be durable, so the replica must stop acknowledging entries.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    #[error("failed to {action} {path}: {reason}; check free space, disk health and the data \
+    #[error("failed to {action} {path}: {source}; check free space, disk health and the data \
          directory's permissions", path = .path.display())]
     Io {
         action: &'static str,
         path: PathBuf,
-        reason: String,
+        source: io::Error,
     },
     #[error("{path} is in use by another process; stop the other replica, or give this one its own data directory", path = .path.display())]
     InUse { path: PathBuf },
@@ -93,7 +93,7 @@ impl StorageError {
             _ => Self::Io {
                 action,
                 path,
-                reason: error.to_string(),
+                source: error,
             },
         }
     }
