@@ -8,8 +8,8 @@ use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 use trimtab_registry::timestamp::Timestamp;
 
-use super::error::BackupError;
-use crate::raft::entry::{EntryError, State, decode_state, entry_command};
+use super::error::{ApplyError, BackupError};
+use crate::raft::entry::{State, decode_state, entry_command};
 use crate::raft::message::check_entries;
 use crate::raft::start::StartError;
 use crate::raft::storage::error::StorageError;
@@ -85,16 +85,17 @@ impl StoppedReplica {
         })?;
         check_entries(&saved).map_err(StartError::from)?;
 
-        let unusable = |reason: String| BackupError::State {
+        let unusable = |source| BackupError::State {
             path: directory.to_owned(),
-            reason,
+            source,
         };
         let commit = saved.hard_state.commit;
-        let mut state =
-            decode_state(&saved.snapshot.data).map_err(|error| unusable(error.to_string()))?;
+        let mut state = decode_state(&saved.snapshot.data).map_err(unusable)?;
         let snapshot = state.registry.applied();
-        apply_log(&mut state.registry, saved.entries)
-            .map_err(|error| unusable(error.to_string()))?;
+        apply_log(&mut state.registry, saved.entries).map_err(|source| BackupError::Apply {
+            path: directory.to_owned(),
+            source,
+        })?;
 
         Ok(Self {
             identity,
@@ -131,13 +132,6 @@ impl StoppedReplica {
             unconfirmed_entries: self.unconfirmed_entries(),
         }
     }
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("failed to apply log entry {index}: {source}")]
-struct ApplyError {
-    index: u64,
-    source: EntryError,
 }
 
 /// Applies the entries that `registry` hasn't applied yet, failing if one can't be decoded.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use trimtab_registry::replica::ReplicaId;
 
 use super::format::FormatError;
+use crate::raft::entry::EntryError;
 use crate::raft::start::StartError;
 use crate::raft::storage::error::{REPLACE_REPLICA, StorageError};
 
@@ -26,8 +27,10 @@ pub enum BackupError {
     Version { path: PathBuf, source: FormatError },
     #[error("{path} is too large to be a snapshot ({found} bytes, limit {max})", path = .path.display())]
     TooLarge { path: PathBuf, found: u64, max: u64 },
-    #[error("failed to load the state in {path}: {reason}", path = .path.display())]
-    State { path: PathBuf, reason: String },
+    #[error("failed to load the state in {path}: {source}", path = .path.display())]
+    State { path: PathBuf, source: EntryError },
+    #[error("failed to load the state in {path}: {source}", path = .path.display())]
+    Apply { path: PathBuf, source: ApplyError },
     #[error("{path} is damaged ({reason}), and no state can be recovered without it. If the other \
          replicas have a quorum, {REPLACE_REPLICA}. Otherwise, save a snapshot from another \
          replica's data directory or restore a backup (see docs/guides/disaster-recovery.md)", path = .path.display())]
@@ -50,4 +53,12 @@ pub enum BackupError {
     Storage(#[from] StorageError),
     #[error(transparent)]
     Start(#[from] StartError),
+}
+
+/// An error replaying a stopped replica's log.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to apply log entry {index}: {source}")]
+pub struct ApplyError {
+    pub(super) index: u64,
+    pub(super) source: EntryError,
 }

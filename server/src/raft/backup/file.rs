@@ -40,9 +40,9 @@ impl SnapshotFile {
                 _ => BackupError::Unusable { path, source },
             }
         })?;
-        let state = decode_state(&state).map_err(|error| BackupError::State {
+        let state = decode_state(&state).map_err(|source| BackupError::State {
             path: path.to_owned(),
-            reason: error.to_string(),
+            source,
         })?;
 
         // Sanitize the version before it's printed. The file is untrusted, since anyone can compute
