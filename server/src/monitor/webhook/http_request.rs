@@ -101,8 +101,8 @@ pub enum WebhookError {
     Authorization(PathBuf),
     #[error("--webhook-key-file and --webhook-authorization-file require --webhook-url-file")]
     MissingUrl,
-    #[error("request failed: {0}")]
-    Request(String),
+    #[error("request failed: {}", http_client::error_chain(.0.as_ref()))]
+    Request(#[source] Box<dyn Error + Send + Sync>),
     #[error("receiver responded with {status}")]
     Status {
         status: StatusCode,
@@ -315,6 +315,6 @@ async fn read(path: &Path) -> Result<String, WebhookError> {
     }
 }
 
-fn request_error(error: impl Error) -> WebhookError {
-    WebhookError::Request(http_client::error_chain(error))
+fn request_error(error: impl Error + Send + Sync + 'static) -> WebhookError {
+    WebhookError::Request(Box::new(error))
 }
