@@ -86,3 +86,22 @@ fn periodic_snapshot_is_skipped_without_new_entries() {
         }
     }
 }
+
+#[test]
+fn final_snapshot_is_due_while_a_follower_receives_a_snapshot() {
+    let mut cluster = Cluster::new(3, 10_000, 0);
+    cluster.elect(1);
+    cluster.propose_all(1, 1..=3);
+    let leader = cluster.at(1);
+    leader.ticks_to_snapshot = 0;
+    assert!(leader.due_snapshot().is_some());
+
+    // A transfer postpones the periodic snapshot.
+    let index = leader.snapshot_index();
+    let follower = leader.node.raft.mut_prs().get_mut(3).expect("a member");
+    follower.become_snapshot(index);
+    assert!(leader.due_snapshot().is_none());
+
+    leader.request_final_snapshot();
+    assert!(leader.due_snapshot().is_some());
+}
