@@ -18,7 +18,9 @@ use trimtab_proto::internal::v1::peer_client::PeerClient;
 use trimtab_proto::internal::v1::{IdentifyRequest, RaftRequest};
 use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
-use trimtab_proto::v1::{Instance, PromoteReplicaRequest, RegisterRequest, RemoveReplicaRequest};
+use trimtab_proto::v1::{
+    AddReplicaRequest, Instance, PromoteReplicaRequest, RegisterRequest, RemoveReplicaRequest,
+};
 use trimtab_registry::replica::ReplicaId;
 use trimtab_server::node::Node;
 use trimtab_tests::cluster::{Cluster, address_of};
@@ -549,4 +551,41 @@ async fn delayed_promotion_is_rejected_after_a_removal() {
     let result = client.promote_replica(delayed).await;
     let status = result.expect_err("the promotion predates the removal");
     assert!(status.message().contains("overtaken"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delayed_addition_is_rejected_after_a_removal() {
+    let mut cluster = Cluster::start(1).await;
+    let started = cluster.register(1, "catalog", "v1", "a").await.revision;
+    cluster.reserve(2);
+    cluster.join(2).await;
+    cluster.stop(2).await;
+    cluster.destroy(2);
+    let operator = cluster.operator_for(1);
+    let removed = operator.remove_replica(2, false).await;
+    assert!(removed.expect("the removal succeeds").changed);
+
+    // With an empty disk, the replica is eligible to join again.
+    let address = cluster.reserve(2).to_string();
+    let starting = tokio::spawn(Node::start(cluster.join_config(2)));
+    let delayed = AddReplicaRequest {
+        address: address.clone(),
+        started_at_revision: Some(started),
+        ..AddReplicaRequest::default()
+    };
+    let mut client = ClusterClient::new(cluster.channel(1));
+    eventually(
+        "the leader to reach the replica and reject the addition",
+        async || {
+            let result = client.add_replica(delayed.clone()).await;
+            result.expect_err("the addition predates the removal")
+        },
+        |status| status.message().contains("overtaken"),
+    )
+    .await;
+
+    let added = operator.add_replica(&address).await;
+    assert!(added.expect("a new request succeeds").changed);
+    let node = starting.await.expect("no panic").expect("replica starts");
+    node.shutdown().await;
 }
