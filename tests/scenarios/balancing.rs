@@ -279,13 +279,15 @@ async fn in_flight_request_blocks_teardown_across_replica_failover() {
     };
     let operator = cluster.operator();
     let options = ChangeOptions::default();
-    loop {
-        let request = operator.teardown(&teardown, &options).await;
-        let rejected = request.expect_err("a call is in flight").to_string();
-        if rejected.contains("1 request in flight from 1 caller") {
-            break;
-        }
-    }
+    eventually(
+        "the call to be reported as in flight",
+        async || {
+            let result = operator.teardown(&teardown, &options).await;
+            result.expect_err("a call is in flight").to_string()
+        },
+        |rejected| rejected.contains("1 request in flight from 1 caller"),
+    )
+    .await;
     call.success();
     eventually(
         "no call to be in flight",
