@@ -134,6 +134,7 @@ async fn lagging_replica_does_not_replace_a_newer_cached_view() {
     let mut registry = populate_cache(dir.path(), &v1).await;
     let client = caching_client(dir.path(), &registry);
     let balancer = client.service("catalog").connect().await.unwrap();
+    registry.state.request_log.lock().unwrap().clear();
     registry.state.publish(plain(9, &v1));
     registry.restart();
     until("a subscription at the lagging replica", || {
