@@ -9,7 +9,7 @@ use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo};
 use trimtab_admin::percent::TOTAL_BASIS_POINTS;
 use trimtab_admin::rollout::{Plan, RolloutKey, Start};
-use trimtab_proto::v1::{ActionKind, GroupRef, IgnoreRule, Rollout, RolloutState};
+use trimtab_proto::v1::{ActionKind, GroupRef, IgnoreRule, Rollout, RolloutState, SignalVerdict};
 
 use super::processes::Processes;
 use super::requests::{Requests, SharedRequests};
@@ -112,7 +112,13 @@ impl Scenario<'_> {
             .start_servers(FRONTEND, "v3", &["--calls", CART, "--no-title", "100%"])
             .await?;
         let rollout = self.roll_out("v3").await?;
-        Ok(rollout.state() == RolloutState::RolledBack && rollout.message.contains("field"))
+        let has_bad_responses = rollout
+            .targets
+            .iter()
+            .flat_map(|target| &target.analysis)
+            .flat_map(|analysis| &analysis.signals)
+            .any(|signal| signal.name == "responses" && signal.verdict() == SignalVerdict::Fail);
+        Ok(rollout.state() == RolloutState::RolledBack && has_bad_responses)
     }
 
     async fn trace_fault(&mut self) -> Result<bool, CliError> {
