@@ -227,8 +227,7 @@ async fn finish(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
     let context = context.for_next_change();
     let confirm = async || confirmation::wait_for_callers(&context, rollout, Instant::now()).await;
 
-    // A broken pipe exits with code 0, so only propagate `print_result` on success, where it can't
-    // mask a failed rollout.
+    // Only propagate a print error on success, so that it can't mask a failed rollout's exit code.
     let (exit, outcome) = match rollout.state() {
         RolloutState::Completed => return confirm().await.and(print_result),
         RolloutState::RolledBack => {
@@ -254,7 +253,7 @@ fn abandoned_error(context: &Context, reason: &str, progress: &Progress) -> CliE
         return CliError::new(ErrorReason::Held, message);
     };
 
-    // Ignore print errors, since a broken pipe would turn this failure into exit code 0.
+    // Ignore print errors, which would mask this failure's exit code.
     let _ = print(context, rollout);
     let message = match outage {
         None => format!(
