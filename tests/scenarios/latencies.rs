@@ -77,7 +77,8 @@ async fn histogram_with_too_many_buckets_is_rejected() {
     watch.send(report(vec![1; BUCKETS + 1], 0)).await;
     let rejected = watch.next_result().await.expect_err("too many");
     assert_eq!(rejected.code(), Code::InvalidArgument);
-    let message = "load_reports.loads.latency_buckets must have at most 62 (got \"63 counts\")";
+    let message =
+        "load_reports.loads.latency_buckets must have at most 62 counts (got \"63 counts\")";
     assert!(rejected.message().contains(message), "{rejected:?}");
 }
 

@@ -42,7 +42,7 @@ pub(crate) fn load(reported: &v1::GroupLoad) -> Result<ReportedLoad, Invalid> {
         Invalid::new(
             "load_reports.loads.latency_buckets",
             format_args!("{} counts", too_many.0),
-            format!("must have at most {BUCKETS}"),
+            format!("must have at most {BUCKETS} counts"),
         )
     })?;
 
