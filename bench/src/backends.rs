@@ -35,11 +35,16 @@ pub(crate) trait Backend: Send + Sync {
     fn addresses_per_server(&self) -> usize {
         1
     }
-    /// Returns the command that starts server `index` with data directory `data`, given every
+    /// Returns the command that starts server `index` with data directory `data_dir`, given every
     /// server's addresses.
-    fn command(&self, index: usize, addresses: &[Vec<SocketAddr>], data: &Path) -> Result<Command>;
+    fn command(
+        &self,
+        index: usize,
+        addresses: &[Vec<SocketAddr>],
+        data_dir: &Path,
+    ) -> Result<Command>;
     /// Returns the command that starts the last server in `addresses` as a learner.
-    fn learner_command(&self, _addresses: &[Vec<SocketAddr>], _data: &Path) -> Result<Command> {
+    fn learner_command(&self, _addresses: &[Vec<SocketAddr>], _data_dir: &Path) -> Result<Command> {
         Err(Error::Unsupported)
     }
     /// Asks the server at `address` to add a running learner to the cluster.
@@ -141,8 +146,8 @@ pub(crate) struct Lease {
     pub(crate) id: u64,
 }
 
-/// A lookup response. Decoding is deferred to [`LookupResponse::count`] to save CPU in the load
-/// generator.
+/// A lookup response. Decoding is deferred to [`LookupResponse::instance_count`] to save CPU in
+/// the load generator.
 #[derive(Clone, Debug)]
 pub(crate) enum LookupResponse {
     EncodedView(Bytes),
@@ -150,7 +155,7 @@ pub(crate) enum LookupResponse {
 }
 
 impl LookupResponse {
-    pub(crate) fn count(self) -> Result<usize> {
+    pub(crate) fn instance_count(self) -> Result<usize> {
         match self {
             Self::Instances(count) => Ok(count),
             Self::EncodedView(view) => {

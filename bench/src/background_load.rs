@@ -21,20 +21,20 @@ impl BackgroundLoad {
     pub(crate) fn repeat<R>(
         &mut self,
         name: &'static str,
-        every: Duration,
+        period: Duration,
         request: impl Fn(usize) -> R + Send + 'static,
     ) where
         R: Future<Output = ()> + Send + 'static,
     {
         let latencies = self.latencies.clone();
         self.tasks.spawn(async move {
-            let mut ticks = interval(every);
+            let mut ticks = interval(period);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             for number in 0.. {
                 ticks.tick().await;
-                let sent = Instant::now();
+                let sent_at = Instant::now();
                 request(number).await;
-                let latency = sent.elapsed();
+                let latency = sent_at.elapsed();
                 latencies.lock().entry(name).or_default().push(latency);
             }
         });

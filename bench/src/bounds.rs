@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use crate::error::{Error, Result};
-use crate::report::{TRIMTAB, TRIMTAB_TLS, number};
+use crate::report::{TRIMTAB, TRIMTAB_TLS, format_number};
 use crate::results::Results;
 use crate::workloads::{
     RATE, deploy, expiry, failover, herd, keepalive, learners, long_windows, lookup, memory, pick,
@@ -113,7 +113,8 @@ const BOUNDS: &[Bound] = &[
     over_tls(["herd", HERD, herd::ELECTIONS], Below(Fixed(1.0))),
     over_tls(["herd", HERD, herd::REMOVED], Below(Fixed(1.0))),
     over_tls(["herd", HERD, herd::SLOWEST_WRITE], Below(Fixed(1.0))),
-    // Allow 25%, because the replicas share one CPU's caches.
+    // All replicas run on one machine, so busy learners slow the leader down by competing for CPU
+    // caches. Allow 25% for that.
     bound(
         [
             "learners",
@@ -245,28 +246,29 @@ pub(crate) fn evaluate(results: &Results, workloads: &[&str]) -> Verdicts {
         }
         let key = [bound.workload, bound.case, bound.metric];
         let measured = median(results, [bound.backend, key[0], key[1], key[2]]);
-        let (word, value) = match &bound.limit {
+        let (direction, value) = match &bound.limit {
             Above(value) => ("above", value),
             Below(value) => ("below", value),
         };
         let (limit, origin) = value.resolve(results, key);
         let name = bound.name();
-        let [shown, shown_limit] = [measured, limit].map(|value| value.map_or("?".into(), number));
-        let required = format!("{word} {shown_limit}{origin}");
+        let [shown_value, shown_limit] =
+            [measured, limit].map(|value| value.map_or("?".into(), format_number));
+        let required = format!("{direction} {shown_limit}{origin}");
         let (verdict, failure) = match (measured, limit, &bound.limit) {
             (Err(backend), ..) | (_, Err(backend), _) => {
                 ("**no data**", Some(format!("no data from {backend}")))
             }
             (Ok(measured), Ok(limit), Above(_)) if measured > limit => ("yes", None),
             (Ok(measured), Ok(limit), Below(_)) if measured < limit => ("yes", None),
-            _ => ("**no**", Some(format!("{shown} is not {required}"))),
+            _ => ("**no**", Some(format!("{shown_value} is not {required}"))),
         };
         let failure = failure.map(|failure| format!("{name}: {failure}"));
         verdicts.failures.extend(failure);
         // Writing to a `String` can't fail.
         let _written = writeln!(
             verdicts.table,
-            "| {name} | {shown} | {required} | {verdict} |"
+            "| {name} | {shown_value} | {required} | {verdict} |"
         );
     }
     if !verdicts.table.is_empty() {
@@ -309,7 +311,7 @@ impl Value {
             TimesRow(factor, row) => (factor, row, format!("{}, {}: {}", row[0], row[2], row[3])),
         };
         let limit = median(results, row).map(|median| factor * median);
-        (limit, format!(" ({} x {origin})", number(factor)))
+        (limit, format!(" ({} x {origin})", format_number(factor)))
     }
 }
 

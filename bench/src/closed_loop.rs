@@ -24,13 +24,13 @@ impl ClosedLoop {
     }
 }
 
-/// Runs `in_flight` workers for `time`, stopping at the first error.
+/// Runs `in_flight` workers for `duration`, stopping at the first error.
 ///
 /// `request` is called with the worker's index and a unique request number.
 pub(crate) async fn closed_loop<F, R>(
     cluster: &Cluster<'_>,
     in_flight: usize,
-    time: Duration,
+    duration: Duration,
     request: F,
 ) -> Result<ClosedLoop>
 where
@@ -39,23 +39,23 @@ where
 {
     let cpu_before = cluster.cpu();
     let started_at = Instant::now();
-    let next = Arc::new(AtomicUsize::new(0));
+    let next_number = Arc::new(AtomicUsize::new(0));
     let mut workers = JoinSet::new();
     for worker in 0..in_flight {
-        let (request, next) = (request.clone(), next.clone());
+        let (request, next_number) = (request.clone(), next_number.clone());
         workers.spawn(async move {
-            while started_at.elapsed() < time {
-                request(worker, next.fetch_add(1, Relaxed)).await?;
+            while started_at.elapsed() < duration {
+                request(worker, next_number.fetch_add(1, Relaxed)).await?;
             }
             Ok::<_, Error>(())
         });
     }
-    while let Some(ended) = workers.join_next().await {
-        ended.map_err(Error::other("join a worker task"))??;
+    while let Some(result) = workers.join_next().await {
+        result.map_err(Error::other("join a worker task"))??;
     }
     Ok(ClosedLoop {
         elapsed: started_at.elapsed(),
-        requests: next.load(Relaxed),
+        requests: next_number.load(Relaxed),
         server_cpu: cluster.cpu().saturating_sub(cpu_before),
     })
 }

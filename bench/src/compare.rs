@@ -184,13 +184,13 @@ async fn run_all(
     directory: &Path,
     report: &mut Report,
 ) -> Result<()> {
-    let plan = plan(workloads, backends, report.profile.rounds);
+    let plan = plan_runs(workloads, backends, report.profile.rounds);
     for (number, (workload, backend)) in plan.iter().enumerate() {
         let directory = tempfile::tempdir_in(directory);
         let directory = directory.map_err(Error::io("create a data directory"))?;
         let limit = RUN_TIMEOUT + Duration::from_millis(report.profile.instances as u64);
         let started_at = Instant::now();
-        let ran = timeout(
+        let result = timeout(
             limit,
             (workload.run)(Trial {
                 workload: workload.name,
@@ -200,8 +200,9 @@ async fn run_all(
                 results: &mut report.results,
             }),
         );
-        let ran = ran.await;
-        let ran = ran.unwrap_or_else(|_| Err(Error::Timeout("the workload".to_owned(), limit)));
+        let result = result.await;
+        let result =
+            result.unwrap_or_else(|_| Err(Error::Timeout("the workload".to_owned(), limit)));
         let run = format!("{} with {}", workload.name, backend.name());
         let seconds = started_at.elapsed().as_secs_f64();
         log(&format!(
@@ -209,7 +210,7 @@ async fn run_all(
             number + 1,
             plan.len()
         ));
-        if let Err(error) = ran {
+        if let Err(error) = result {
             let failure = format!("{run} failed: {error}");
             log(&failure);
             report.failures.push(failure);
@@ -219,7 +220,7 @@ async fn run_all(
 }
 
 /// Returns the runs in execution order, rotating the backends each round to avoid ordering bias.
-fn plan<'a>(
+fn plan_runs<'a>(
     workloads: &[&'static Workload],
     backends: &'a [Box<dyn Backend>],
     rounds: usize,

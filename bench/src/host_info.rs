@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::error::{Error, Result};
 
 /// How long to measure the disk's sync rate.
-const DISK_TIME: Duration = Duration::from_millis(300);
+const DISK_TEST_DURATION: Duration = Duration::from_millis(300);
 /// Size of each append in the disk test, comparable to a small log entry.
 const WRITE_BYTES: usize = 256;
 /// Per-core load average above which the machine is reported as busy.
@@ -48,8 +48,9 @@ impl HostInfo {
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             memory_gib: kibibytes / f64::from(1 << 20),
             kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
-            syncs_per_second: syncs(directory).map_err(Error::io("measure disk speed"))?,
-            load_average: load(),
+            syncs_per_second: measure_sync_rate(directory)
+                .map_err(Error::io("measure disk speed"))?,
+            load_average: read_load_average(),
         })
     }
 }
@@ -73,23 +74,23 @@ impl fmt::Display for HostInfo {
     }
 }
 
-fn load() -> f64 {
+fn read_load_average() -> f64 {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let first = text.split(' ').next().and_then(|text| text.parse().ok());
     first.unwrap_or(0.0)
 }
 
-fn syncs(directory: &Path) -> std::io::Result<f64> {
+fn measure_sync_rate(directory: &Path) -> std::io::Result<f64> {
     let path = directory.join("disk-test");
     let mut file = File::create(&path)?;
     let started_at = Instant::now();
-    let mut synced = 0.0;
-    while started_at.elapsed() < DISK_TIME {
+    let mut sync_count = 0.0;
+    while started_at.elapsed() < DISK_TEST_DURATION {
         file.write_all(&[0xa5; WRITE_BYTES])?;
         file.sync_data()?;
-        synced += 1.0;
+        sync_count += 1.0;
     }
-    let rate = synced / started_at.elapsed().as_secs_f64();
+    let rate = sync_count / started_at.elapsed().as_secs_f64();
     fs::remove_file(path)?;
     Ok(rate)
 }

@@ -53,11 +53,11 @@ enum Command {
 async fn main() -> ExitCode {
     let cli = Cli::parse();
     // On a signal, dropping the `run` future kills the servers and deletes their data.
-    let ran = tokio::select! {
-        ran = run(&cli.command) => ran,
-        ended = wait_for_signal() => ended,
+    let result = tokio::select! {
+        result = run(&cli.command) => result,
+        result = wait_for_signal() => result,
     };
-    match ran {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             log(&format!("trimtab-bench: {error}"));

@@ -53,12 +53,12 @@ impl Process {
     /// ticks.
     pub(crate) fn cpu(&self) -> Duration {
         let threads = fs::read_dir(format!("/proc/{}/task", self.child.id()));
-        let used = |thread: fs::DirEntry| -> Option<u64> {
+        let cpu_nanos = |thread: fs::DirEntry| -> Option<u64> {
             let stat = fs::read_to_string(thread.path().join("schedstat")).ok()?;
             stat.split(' ').next()?.parse().ok()
         };
         let threads = threads.into_iter().flatten().flatten();
-        Duration::from_nanos(threads.filter_map(used).sum())
+        Duration::from_nanos(threads.filter_map(cpu_nanos).sum())
     }
 
     /// Returns the process's CPU time at 10 ms resolution, including threads that have exited.
@@ -89,9 +89,9 @@ impl Process {
             None => Ok(()),
             Some(status) => {
                 let log = fs::read(&self.log).unwrap_or_default();
-                let end = &log[log.len().saturating_sub(LOG_TAIL_BYTES)..];
-                let end = String::from_utf8_lossy(end);
-                let message = format!("{} exited ({status}): {}", self.name, end.trim());
+                let log_tail = &log[log.len().saturating_sub(LOG_TAIL_BYTES)..];
+                let log_tail = String::from_utf8_lossy(log_tail);
+                let message = format!("{} exited ({status}): {}", self.name, log_tail.trim());
                 Err(Error::Other(message))
             }
         }

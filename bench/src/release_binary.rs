@@ -9,8 +9,8 @@ use crate::error::{Error, Result};
 ///
 /// The binary and its package must have the same name.
 pub(crate) fn find(program: &str) -> Result<PathBuf> {
-    let own = std::env::current_exe().map_err(Error::io("locate this executable"))?;
-    let target = own.parent().and_then(Path::parent);
+    let executable = std::env::current_exe().map_err(Error::io("locate this executable"))?;
+    let target = executable.parent().and_then(Path::parent);
     let target =
         target.ok_or_else(|| Error::Other("failed to find the target directory".to_owned()))?;
     let build = format!("cargo build --release -p {program}");

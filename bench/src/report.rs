@@ -63,7 +63,10 @@ impl Report {
             }
             writeln!(out, "\n|---|---|{}", "---:|".repeat(self.backends.len()))?;
             for row in workload {
-                let cells = self.backends.iter().map(|backend| cell(row, backend.name));
+                let cells = self
+                    .backends
+                    .iter()
+                    .map(|backend| format_cell(row, backend.name));
                 let cells: Vec<String> = cells.collect();
                 writeln!(
                     out,
@@ -82,8 +85,8 @@ impl Report {
     }
 }
 
-fn cell(row: &Row, backend: &str) -> String {
-    match row.spread(backend).map(|spread| spread.map(number)) {
+fn format_cell(row: &Row, backend: &str) -> String {
+    match row.spread(backend).map(|spread| spread.map(format_number)) {
         None => String::new(),
         Some([min, median, max]) if min == max => median,
         Some([min, median, max]) => format!("{median} ({min}–{max})"),
@@ -92,9 +95,9 @@ fn cell(row: &Row, backend: &str) -> String {
 
 /// Formats a value with three digits, or as an integer with thousands separators if it's 1,000 or
 /// more.
-pub(crate) fn number(value: f64) -> String {
+pub(crate) fn format_number(value: f64) -> String {
     match value.abs() {
-        1_000.0.. => grouped(value.round() as u64),
+        1_000.0.. => format_with_separators(value.round() as u64),
         100.0.. => format!("{value:.0}"),
         10.0.. => format!("{value:.1}"),
         0.0 => "0".to_owned(),
@@ -103,11 +106,11 @@ pub(crate) fn number(value: f64) -> String {
 }
 
 /// Formats an integer with thousands separators, such as `1,234,567`.
-pub(crate) fn grouped(number: u64) -> String {
+pub(crate) fn format_with_separators(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
-    for (at, digit) in digits.char_indices() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+    for (index, digit) in digits.char_indices() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -121,7 +124,7 @@ mod tests {
 
     #[test]
     fn numbers_use_three_digits_or_thousands_separators() {
-        let shown = [0.0, 0.1234, 1.5, 12.34, 123.4, 1_234.5, 1_234_567.0].map(number);
+        let shown = [0.0, 0.1234, 1.5, 12.34, 123.4, 1_234.5, 1_234_567.0].map(format_number);
         let expected = ["0", "0.12", "1.50", "12.3", "123", "1,235", "1,234,567"];
         assert_eq!(shown, expected);
     }

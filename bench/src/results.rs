@@ -36,7 +36,7 @@ impl Results {
         let rows = &mut self.rows;
         let is_same =
             |row: &Row| (row.workload, &*row.case, row.metric) == (workload, case, metric);
-        let at = rows.iter().position(is_same).unwrap_or_else(|| {
+        let index = rows.iter().position(is_same).unwrap_or_else(|| {
             rows.push(Row {
                 workload,
                 case: case.to_owned(),
@@ -45,7 +45,7 @@ impl Results {
             });
             rows.len() - 1
         });
-        let values = &mut rows[at].values;
+        let values = &mut rows[index].values;
         match values.iter_mut().find(|values| values.backend == backend) {
             Some(values) => values.by_round.push(value),
             None => values.push(Values {
@@ -79,10 +79,10 @@ impl Row {
             .find(|values| values.backend == backend)?;
         let mut sorted = values.by_round.clone();
         sorted.sort_by(f64::total_cmp);
-        let (first, last) = (*sorted.first()?, *sorted.last()?);
+        let (min, max) = (*sorted.first()?, *sorted.last()?);
         let (lower, upper) = ((sorted.len() - 1) / 2, sorted.len() / 2);
         let median = f64::midpoint(sorted[lower], sorted[upper]);
-        Some([first, median, last])
+        Some([min, median, max])
     }
 }
 

@@ -27,7 +27,7 @@ pub(crate) struct ServerArgs {
 impl ServerArgs {
     pub(crate) fn trimtab(&self) -> Result<Trimtab> {
         let binary = match &self.trimtab {
-            Some(given) => given.clone(),
+            Some(path) => path.clone(),
             None => release_binary::find("trimtab")?,
         };
         Ok(Trimtab {
@@ -45,10 +45,11 @@ impl ServerArgs {
     /// Creates a temporary directory for server data, deleted on drop.
     pub(crate) fn create_directory(&self) -> Result<TempDir> {
         let parent = match &self.directory {
-            Some(given) => given.clone(),
+            Some(path) => path.clone(),
             None => {
-                let own = std::env::current_exe().map_err(Error::io("locate this executable"))?;
-                own.with_file_name("")
+                let executable =
+                    std::env::current_exe().map_err(Error::io("locate this executable"))?;
+                executable.with_file_name("")
             }
         };
         let directory = tempfile::Builder::new()

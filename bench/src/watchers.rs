@@ -48,15 +48,15 @@ impl Watchers {
     pub(crate) fn follow(watchers: Vec<Box<dyn Watcher>>) -> Self {
         let (mut progress, mut tasks) = (Vec::new(), JoinSet::new());
         for mut watcher in watchers {
-            let own = Arc::<Progress>::default();
-            progress.push(Arc::clone(&own));
+            let watcher_progress = Arc::<Progress>::default();
+            progress.push(Arc::clone(&watcher_progress));
             tasks.spawn(async move {
                 loop {
                     match watcher.next().await {
-                        Ok(revision) => own.revision.store(revision, Relaxed),
+                        Ok(revision) => watcher_progress.revision.store(revision, Relaxed),
                         Err(error) => return error,
                     }
-                    own.changes.fetch_add(1, Relaxed);
+                    watcher_progress.changes.fetch_add(1, Relaxed);
                 }
             });
         }
@@ -79,8 +79,8 @@ impl Watchers {
         let deadline = Instant::now() + TIMEOUT;
         for progress in &self.progress {
             while !is_done(progress) {
-                if let Some(ended) = self.tasks.try_join_next() {
-                    return Err(ended.unwrap_or_else(Error::other("join a watcher task")));
+                if let Some(result) = self.tasks.try_join_next() {
+                    return Err(result.unwrap_or_else(Error::other("join a watcher task")));
                 }
                 if Instant::now() > deadline {
                     return Err(Error::Timeout("a watch update".to_owned(), TIMEOUT));

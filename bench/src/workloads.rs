@@ -192,11 +192,11 @@ impl<'a> Trial<'a> {
         self.results.add(key, case, metric, value);
     }
 
-    /// Records throughput and server CPU for a closed loop with `each` operations per request.
-    fn record_loop(&mut self, case: &str, done: &ClosedLoop, each: usize) {
-        let rate = done.rate() * each as f64;
-        let operations = done.requests as f64 * each as f64;
-        let cpu = done.server_cpu.as_secs_f64() * 1e6 / operations.max(1.0);
+    /// Records throughput and server CPU per operation for a closed loop.
+    fn record_loop(&mut self, case: &str, result: &ClosedLoop, operations_per_request: usize) {
+        let rate = result.rate() * operations_per_request as f64;
+        let operations = result.requests as f64 * operations_per_request as f64;
+        let cpu = result.server_cpu.as_secs_f64() * 1e6 / operations.max(1.0);
         self.record(case, RATE, rate);
         self.record(case, "server CPU per operation (us)", cpu);
     }

@@ -11,10 +11,10 @@ pub(crate) fn default_actor() -> String {
     let user = ["USER", "LOGNAME", "USERNAME"]
         .into_iter()
         .find_map(|name| non_empty(env::var(name).ok()?));
-    join(user.as_deref(), host().as_deref())
+    format_actor(user.as_deref(), host().as_deref())
 }
 
-fn join(user: Option<&str>, host: Option<&str>) -> String {
+fn format_actor(user: Option<&str>, host: Option<&str>) -> String {
     let actor = match (user, host) {
         (Some(user), Some(host)) => format!("{user}@{host}"),
         (Some(name), None) | (None, Some(name)) => name.to_owned(),
@@ -46,9 +46,9 @@ mod tests {
 
     #[test]
     fn long_actor_is_truncated_at_a_char_boundary() {
-        let cut = join(Some(&"ä".repeat(100)), Some("host"));
+        let cut = format_actor(Some(&"ä".repeat(100)), Some("host"));
         assert_eq!(cut.len(), ACTOR_BYTES_MAX);
-        let odd = join(Some(&format!("x{}", "ä".repeat(100))), None);
+        let odd = format_actor(Some(&format!("x{}", "ä".repeat(100))), None);
         assert_eq!(odd.len(), ACTOR_BYTES_MAX - 1);
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct GlobalArgs {
         env = "TRIMTAB_ENDPOINTS",
         hide_env_values = true,
         default_value = DEFAULT_ENDPOINT,
-        value_parser = endpoints,
+        value_parser = parse_endpoints,
         value_name = "HOST:PORT,...",
         help_heading = "Global options"
     )]
@@ -378,7 +378,7 @@ pub(crate) fn service_groups(operands: &[String]) -> Result<Vec<(&str, &str)>, C
 
 /// Parses `--endpoints`. An empty value selects the default, because Docker Compose expands unset
 /// variables to empty strings.
-fn endpoints(text: &str) -> Result<String, Infallible> {
+fn parse_endpoints(text: &str) -> Result<String, Infallible> {
     Ok(match text.trim() {
         "" => DEFAULT_ENDPOINT.to_owned(),
         endpoints => endpoints.to_owned(),
@@ -403,8 +403,8 @@ mod tests {
 
     #[test]
     fn empty_endpoints_mean_the_default() {
-        assert_eq!(endpoints(""), Ok(DEFAULT_ENDPOINT.to_owned()));
-        assert_eq!(endpoints(" a:1,b:2"), Ok("a:1,b:2".to_owned()));
+        assert_eq!(parse_endpoints(""), Ok(DEFAULT_ENDPOINT.to_owned()));
+        assert_eq!(parse_endpoints(" a:1,b:2"), Ok("a:1,b:2".to_owned()));
     }
 
     #[test]

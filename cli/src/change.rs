@@ -95,7 +95,7 @@ pub(crate) async fn submit<T: Outcome>(
     let sent_at = Instant::now();
     let outcome = send(&options)
         .await
-        .map_err(|cause| error(cause, &options))?;
+        .map_err(|cause| to_cli_error(cause, &options))?;
 
     let output = context.output;
     output.result(&outcome, text)?;
@@ -134,17 +134,20 @@ impl<T: Outcome> SubmittedChange<T> {
 }
 
 /// Submits a route change for `services`, prints it, and waits for acks if requested.
-pub(crate) async fn routes<T: RouteOutcome>(
+pub(crate) async fn submit_route_change<T: RouteOutcome>(
     context: &Context,
     args: &ChangeArgs,
     services: &[String],
     send: impl AsyncFnOnce(&ChangeOptions) -> Result<T, Error>,
 ) -> Result<(), CliError> {
-    let submitted = submit(context, args, send, |outcome: &T| tables(outcome.changes())).await?;
+    let submitted = submit(context, args, send, |outcome: &T| {
+        render_tables(outcome.changes())
+    })
+    .await?;
     let outcome = &submitted.outcome;
 
     if outcome.changes().is_empty() {
-        // A warning would already explain why nothing changed.
+        // If the response has warnings, they already explain why nothing changed.
         if outcome.warnings().is_empty() {
             context
                 .output
@@ -160,7 +163,9 @@ pub(crate) async fn routes<T: RouteOutcome>(
     submitted.confirm(context, args, services, check).await
 }
 
-/// Like [`routes`], but for a weight change. `retry` lets rolled-back groups receive weight again.
+/// Like [`submit_route_change`], but for a weight change.
+///
+/// `retry` lets rolled-back groups receive weight again.
 pub(crate) async fn shift(
     context: &Context,
     args: &ChangeArgs,
@@ -175,7 +180,7 @@ pub(crate) async fn shift(
         };
         context.admin.shift(shifts, &options).await
     };
-    routes(context, args, &services, send).await
+    submit_route_change(context, args, &services, send).await
 }
 
 /// Like [`shift`], but derives the change from the current route using `plan`.
@@ -215,13 +220,13 @@ pub(crate) async fn edit(
         }
     };
 
-    routes(context, args, &[service.to_owned()], send).await
+    submit_route_change(context, args, &[service.to_owned()], send).await
 }
 
 /// Converts a failed change into a [`CliError`].
 ///
 /// If the change may have been applied, adds a hint with the request ID that makes a retry safe.
-pub(crate) fn error(error: Error, options: &ChangeOptions) -> CliError {
+pub(crate) fn to_cli_error(error: Error, options: &ChangeOptions) -> CliError {
     let is_unknown = matches!(error, Error::UnknownOutcome { .. });
     let error = CliError::from(error);
     match &options.request_id {
@@ -233,7 +238,7 @@ pub(crate) fn error(error: Error, options: &ChangeOptions) -> CliError {
 }
 
 /// Renders before-and-after tables for `changes`.
-pub(crate) fn tables(changes: &[RouteChange]) -> String {
+pub(crate) fn render_tables(changes: &[RouteChange]) -> String {
     let tables: Vec<String> = changes.iter().map(change_table).collect();
     tables.join("\n")
 }

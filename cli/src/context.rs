@@ -7,7 +7,7 @@ use trimtab_admin::AdminClient;
 use trimtab_client::Error;
 
 use crate::args::{GlobalArgs, WAIT_DEFAULT};
-use crate::error::{CliError, no_quorum};
+use crate::error::{CliError, no_quorum_message};
 use crate::output::{Format, Output};
 
 /// How long to retry requests that follow a long wait, so that a brief registry outage doesn't fail
@@ -19,7 +19,7 @@ pub(crate) const STALE: &str = "this data may be stale: the responding replica h
 
 /// Logs why a change is being retried, so that mistakes such as a wrong address surface early.
 fn print_retry(format: Format, error: &Error) {
-    let cause = no_quorum(error).unwrap_or_else(|| error.to_string());
+    let cause = no_quorum_message(error).unwrap_or_else(|| error.to_string());
     Output::new(format).log_progress(&format!("{cause}; retrying"));
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct Context {
     pub(crate) output: Output,
     /// Whether registry connections use TLS.
     pub(crate) uses_tls: bool,
-    started: Instant,
+    started_at: Instant,
     timeout: Option<Duration>,
 }
 
@@ -50,7 +50,7 @@ impl Context {
             admin,
             output,
             uses_tls: global.tls_dir().is_some(),
-            started: Instant::now(),
+            started_at: Instant::now(),
             timeout: global.timeout,
         })
     }
@@ -66,7 +66,7 @@ impl Context {
                 .admin
                 .clone()
                 .with_total_timeout(limit.unwrap_or(NEXT_CHANGE_TIMEOUT)),
-            started: Instant::now(),
+            started_at: Instant::now(),
             timeout: limit,
             ..*self
         }
@@ -92,6 +92,6 @@ impl Context {
     /// `--timeout` is never extended.
     pub(crate) fn remaining_wait_with_extra(&self, extra: Duration) -> Duration {
         let total = self.timeout.unwrap_or(WAIT_DEFAULT.saturating_add(extra));
-        total.saturating_sub(self.started.elapsed())
+        total.saturating_sub(self.started_at.elapsed())
     }
 }

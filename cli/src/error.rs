@@ -53,7 +53,7 @@ run exits with its program's exit code, 128 + the signal that killed the program
   127  the program does not exist (command_not_found)";
 
 /// Maps request fields in the registry's validation errors to the flags that set them.
-const FLAGS: [(&str, &str); 27] = [
+const FLAGS_BY_FIELD: [(&str, &str); 27] = [
     ("bake", "--bake"),
     ("canary.basis_points", "--share"),
     ("counter", "--counter"),
@@ -181,7 +181,7 @@ impl CliError {
     /// that override it.
     fn map_fields_to_flags(&mut self, details: &ErrorDetails) {
         let rejected_field = details.field.as_deref();
-        if let Some((field, flag)) = FLAGS
+        if let Some((field, flag)) = FLAGS_BY_FIELD
             .iter()
             .find(|(field, _)| rejected_field == Some(*field))
         {
@@ -240,7 +240,7 @@ impl CliError {
 
 /// Returns the "no quorum" message if any replica reported one. It explains the whole failure, so
 /// other replicas' errors are omitted.
-pub(crate) fn no_quorum(error: &Error) -> Option<String> {
+pub(crate) fn no_quorum_message(error: &Error) -> Option<String> {
     let Error::Unavailable { errors, .. } = error else {
         return None;
     };
@@ -280,7 +280,7 @@ fn connection_hint(error: &Error) -> Option<&'static str> {
                 Some("to inspect your certificate, run `trimtab cert show`")
             }
         }
-        Error::Unavailable { .. } if no_quorum(error).is_some() => Some(
+        Error::Unavailable { .. } if no_quorum_message(error).is_some() => Some(
             "traffic is still flowing. Find the replicas that are down with `trimtab cluster \
              status`, and restart them with their existing data directories",
         ),
@@ -294,7 +294,7 @@ fn connection_hint(error: &Error) -> Option<&'static str> {
 
 impl From<Error> for CliError {
     fn from(error: Error) -> Self {
-        let message = no_quorum(&error).unwrap_or_else(|| error.to_string());
+        let message = no_quorum_message(&error).unwrap_or_else(|| error.to_string());
         let mut failure = Self::new(reason_for(&error), message);
         failure
             .hints

@@ -23,7 +23,7 @@ pub(crate) async fn every_second<T: Serialize>(
 ) -> Result<(), CliError> {
     let output = context.output;
     let mut live = LiveRegion::default();
-    let mut last = String::new();
+    let mut last_screen = String::new();
 
     loop {
         // `--timeout` applies to each refresh rather than to the whole command.
@@ -35,15 +35,15 @@ pub(crate) async fn every_second<T: Serialize>(
         match fetch(&admin).await {
             Ok(value) if output.is_json() => output.line(&value, |_| String::new())?,
             Ok(value) => {
-                last = text(&value);
-                output.redraw(&mut live, &last)?;
+                last_screen = text(&value);
+                output.redraw(&mut live, &last_screen)?;
             }
             Err(error) if error.is_transient() && output.is_json() => {
                 output.warn(&error.to_string());
             }
             Err(error) if error.is_transient() => {
                 let alarm = wrapped("alarm:", BAD, &format!("this data may be stale: {error}"));
-                output.redraw(&mut live, &(alarm + &last))?;
+                output.redraw(&mut live, &(alarm + &last_screen))?;
             }
             Err(error) => return Err(error.into()),
         }

@@ -25,16 +25,16 @@ pub(crate) struct RegistrationArgs {
     capacity: Option<u32>,
 
     /// Metadata to expose to callers. Can be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     metadata: Vec<(String, String)>,
 
     /// Protocol that the instance serves, http1 or http2. Envoy converts requests to match
     /// [default: keep each request's protocol]
-    #[arg(long, value_parser = protocol)]
+    #[arg(long, value_parser = parse_protocol)]
     protocol: Option<Protocol>,
 
     /// Prometheus endpoint to scrape for canary analysis, such as /metrics or :9090/metrics
-    #[arg(long, value_name = "[:PORT]/PATH", value_parser = metrics)]
+    #[arg(long, value_name = "[:PORT]/PATH", value_parser = parse_metrics_endpoint)]
     pub(crate) metrics: Option<String>,
 
     /// How long the instance stays registered without keepalives, from 3s to 10m [default: 15s]
@@ -51,8 +51,8 @@ pub(crate) struct RegistrationArgs {
 /// starts.
 const NAME_BYTES_MAX: usize = 63;
 const ID_BYTES_MAX: usize = 253;
-const CAPACITY: RangeInclusive<u32> = 1..=10_000;
-const TTL: RangeInclusive<Duration> = Duration::from_secs(3)..=Duration::from_secs(600);
+const CAPACITY_RANGE: RangeInclusive<u32> = 1..=10_000;
+const TTL_RANGE: RangeInclusive<Duration> = Duration::from_secs(3)..=Duration::from_secs(600);
 
 /// A flag value that the registry would reject.
 #[derive(Debug, thiserror::Error)]
@@ -96,11 +96,11 @@ impl RegistrationArgs {
 
         if let Some(capacity) = self
             .capacity
-            .filter(|capacity| !CAPACITY.contains(capacity))
+            .filter(|capacity| !CAPACITY_RANGE.contains(capacity))
         {
             return Err(InvalidFlag::Capacity { capacity });
         }
-        if let Some(ttl) = self.ttl.filter(|ttl| !TTL.contains(ttl)) {
+        if let Some(ttl) = self.ttl.filter(|ttl| !TTL_RANGE.contains(ttl)) {
             return Err(InvalidFlag::Ttl { ttl });
         }
         Ok(())
@@ -169,7 +169,7 @@ fn is_name(value: &str, bytes_max: usize) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(byte))
 }
 
-fn protocol(text: &str) -> Result<Protocol, &'static str> {
+fn parse_protocol(text: &str) -> Result<Protocol, &'static str> {
     match text {
         "http1" => Ok(Protocol::Http1),
         "http2" => Ok(Protocol::Http2),
@@ -177,13 +177,13 @@ fn protocol(text: &str) -> Result<Protocol, &'static str> {
     }
 }
 
-fn metrics(text: &str) -> Result<String, String> {
+fn parse_metrics_endpoint(text: &str) -> Result<String, String> {
     metrics_endpoint::parse(text)
         .map(|_| text.to_owned())
         .ok_or_else(|| format!("must be {}", metrics_endpoint::RULE))
 }
 
-fn pair(text: &str) -> Result<(String, String), String> {
+fn parse_key_value(text: &str) -> Result<(String, String), String> {
     text.split_once('=')
         .filter(|(key, _)| !key.is_empty())
         .map(|(key, value)| (key.to_owned(), value.to_owned()))

@@ -28,7 +28,7 @@ pub(crate) async fn check_routes(
         let Ok(history) = admin.history(service, None).await else {
             continue;
         };
-        if let Some(newer) = replacement(&history.changes, revision) {
+        if let Some(newer) = find_replacement(&history.changes, revision) {
             let message = format!(
                 "the change to {service} was applied, then replaced by revision {}: {}{}",
                 newer.revision,
@@ -45,15 +45,15 @@ pub(crate) async fn check_routes(
 /// Returns the change that overwrote the one at `revision`, or `None` if it's still in effect.
 ///
 /// `history` must be ordered newest first.
-fn replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
+fn find_replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
     let position = history
         .iter()
         .position(|change| change.revision <= revision)?;
     let (newer, older) = history.split_at(position);
     let original = older.first()?;
 
-    // Check the newest route first, since a later change may have restored the settings. If it
-    // hasn't, report the earliest change that overwrote them.
+    // The settings may have been overwritten and then restored, so check the newest route first. If
+    // that route lacks them, report the earliest change that overwrote them.
     if !replaces(newer.first()?, original) {
         return None;
     }
@@ -66,18 +66,18 @@ fn replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
 /// rules, policy.
 fn replaces(later: &RouteChange, original: &RouteChange) -> bool {
     let intended = original.after();
-    let now = later.after();
+    let current = later.after();
     let Some(before) = &original.before else {
-        return now.weights != intended.weights;
+        return current.weights != intended.weights;
     };
 
     if before.weights != intended.weights {
-        now.weights != intended.weights
+        current.weights != intended.weights
     } else if before.rules != intended.rules {
-        rules::except(intended, before).any(|added| !now.rules.contains(added))
-            || rules::except(before, intended).any(|removed| now.rules.contains(removed))
+        rules::except(intended, before).any(|added| !current.rules.contains(added))
+            || rules::except(before, intended).any(|removed| current.rules.contains(removed))
     } else {
-        now.policy != intended.policy
+        current.policy != intended.policy
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn change_is_replaced_only_if_its_settings_were_overwritten() {
         let found = |routes: &[(u64, &str, u32)], revision| {
-            replacement(&history(routes), revision).map(|newer| newer.revision)
+            find_replacement(&history(routes), revision).map(|newer| newer.revision)
         };
         let switched = [(3, "v41", 9), (5, "v42", 9)];
         assert_eq!(found(&switched, 5), None);

@@ -39,7 +39,7 @@ pub(crate) async fn check(global: &GlobalArgs) -> Result<(), CliError> {
     }
     let responses = requests.join_all().await.into_iter().flatten().collect();
 
-    match conflict(&responses) {
+    match find_conflict(&responses) {
         None => Ok(()),
         Some(conflict) => Err(CliError::new(ErrorReason::Rejected, conflict).hint(
             "retry with --endpoints set to a single cluster. To reunite the clusters, see \
@@ -82,7 +82,7 @@ async fn identify(replica: &Replicas) -> Option<GetReplicaIdResponse> {
 }
 
 /// Describes how the responses conflict, or returns `None` if they're consistent with one cluster.
-fn conflict(responses: &BTreeMap<SocketAddr, GetReplicaIdResponse>) -> Option<String> {
+fn find_conflict(responses: &BTreeMap<SocketAddr, GetReplicaIdResponse>) -> Option<String> {
     let mut clusters = BTreeMap::<u64, Vec<String>>::new();
     let mut replicas = BTreeMap::new();
     for (address, response) in responses {
@@ -94,8 +94,8 @@ fn conflict(responses: &BTreeMap<SocketAddr, GetReplicaIdResponse>) -> Option<St
 
         // One process may listen on several addresses, but two processes with the same cluster and
         // replica IDs must have been started from copies of the same data directory.
-        let earlier = replicas.insert((response.cluster_id, id), (address, response.process_id));
-        if let Some((other, process_id)) = earlier
+        let duplicate = replicas.insert((response.cluster_id, id), (address, response.process_id));
+        if let Some((other, process_id)) = duplicate
             && process_id != response.process_id
         {
             return Some(format!(

@@ -12,7 +12,7 @@ use trimtab_client::shutdown_signal;
 const LINES_QUEUED_MAX: usize = 16;
 
 /// Exit code after a second signal, following the shell convention for Ctrl-C.
-const INTERRUPTED: i32 = 130;
+const EXIT_INTERRUPTED: i32 = 130;
 
 /// Resolves on Ctrl-C, SIGTERM or terminal hangup (SIGHUP).
 ///
@@ -92,7 +92,7 @@ fn stop_on(other: impl Future<Output = ()>) -> io::Result<impl Future<Output = (
         if let Ok(second) = shutdown_signal() {
             tokio::spawn(async {
                 second.await;
-                std::process::exit(INTERRUPTED);
+                std::process::exit(EXIT_INTERRUPTED);
             });
         }
     })

@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// summary.
 const EXTRA_WAIT_SHOWN_MIN: Duration = Duration::from_secs(1);
 
-const HINT: &str = "the change was applied. Increase --timeout to wait longer, or inspect the callers with \
+const TIMEOUT_HINT: &str = "the change was applied. Increase --timeout to wait longer, or inspect the callers with \
      `trimtab status`";
 
 /// How far a change has propagated to callers.
@@ -83,7 +83,7 @@ pub(crate) async fn for_acks(
         replaced = replaced => replaced,
         () = interrupted => {
             let message = format!("interrupted: not all callers confirmed revision {revision}");
-            Err(CliError::new(ErrorReason::WaitTimeout, message).hint(HINT))
+            Err(CliError::new(ErrorReason::WaitTimeout, message).hint(TIMEOUT_HINT))
         }
     };
     output.clear_progress();
@@ -96,7 +96,7 @@ pub(crate) async fn for_acks(
 
 /// Follows ack progress until all callers have acked `revision` or the deadline passes.
 ///
-/// Calls `on_progress` for each update. `deadline` computes when to stop, given the extra time
+/// Calls `on_progress` for each update. `deadline_for` computes when to stop, given the extra time
 /// needed by callers that poll or cache.
 ///
 /// # Errors
@@ -106,23 +106,24 @@ pub(crate) async fn collect(
     services: &[String],
     revision: u64,
     sent_at: Instant,
-    deadline: impl Fn(Duration) -> Instant,
+    deadline_for: impl Fn(Duration) -> Instant,
     mut on_progress: impl FnMut(&AckReport),
 ) -> Result<AckReport, CliError> {
     let mut acks = admin.acks(services, revision);
-    let mut last: Option<AckReport> = None;
+    let mut last_report: Option<AckReport> = None;
     let mut last_error = None;
-    let mut until = deadline(Duration::ZERO);
+    let mut deadline = deadline_for(Duration::ZERO);
 
-    while let Ok(response) = timeout_at(until, acks.next()).await {
+    while let Ok(response) = timeout_at(deadline, acks.next()).await {
         match response {
             Ok(Some(progress)) => {
-                let report = AckReport::new(revision, progress, sent_at.elapsed(), last.as_ref());
+                let report =
+                    AckReport::new(revision, progress, sent_at.elapsed(), last_report.as_ref());
                 on_progress(&report);
 
-                until = until.max(deadline(report.extra_wait()));
-                let is_done = report.progress.complete || Instant::now() >= until;
-                last = Some(report);
+                deadline = deadline.max(deadline_for(report.extra_wait()));
+                let is_done = report.progress.complete || Instant::now() >= deadline;
+                last_report = Some(report);
                 last_error = None;
                 if is_done {
                     break;
@@ -139,11 +140,11 @@ pub(crate) async fn collect(
     }
 
     let elapsed = sent_at.elapsed();
-    match last {
-        Some(last) => Ok(AckReport {
+    match last_report {
+        Some(last_report) => Ok(AckReport {
             elapsed_ms: milliseconds(elapsed),
             last_error,
-            ..last
+            ..last_report
         }),
         None => Err(no_response_error(revision, elapsed, last_error)),
     }
@@ -156,7 +157,7 @@ fn no_response_error(revision: u64, elapsed: Duration, cause: Option<String>) ->
         "the change was applied (revision {revision}), but no replica reported caller acks \
          within {after}{cause}"
     );
-    CliError::new(ErrorReason::WaitTimeout, message).hint(HINT)
+    CliError::new(ErrorReason::WaitTimeout, message).hint(TIMEOUT_HINT)
 }
 
 // === impl AckReport ===
@@ -166,11 +167,12 @@ impl AckReport {
         revision: u64,
         progress: AcksResponse,
         elapsed: Duration,
-        before: Option<&AckReport>,
+        previous_report: Option<&AckReport>,
     ) -> Self {
         let elapsed_ms = milliseconds(elapsed);
         let all_confirmed = progress.confirmed == progress.callers;
-        let propagation_ms = before.and_then(|before| before.propagation_ms);
+        let propagation_ms =
+            previous_report.and_then(|previous_report| previous_report.propagation_ms);
         Self {
             revision,
             progress,
@@ -201,9 +203,11 @@ impl AckReport {
         if !self.progress.laggards.is_empty() {
             output.note(&laggard_table(&self.progress.laggards));
         }
-        Err(CliError::new(ErrorReason::WaitTimeout, self.failure())
-            .hint(HINT)
-            .report("acks", &self))
+        Err(
+            CliError::new(ErrorReason::WaitTimeout, self.failure_message())
+                .hint(TIMEOUT_HINT)
+                .report("acks", &self),
+        )
     }
 
     /// Summarizes progress, such as "revision 8812 in effect on 3 of 4 callers after 14 ms".
@@ -211,11 +215,11 @@ impl AckReport {
         if self.progress.callers == 0 && self.progress.complete {
             return format!("revision {} in effect; there are no callers", self.revision);
         }
-        format!("revision {} {}", self.revision, self.state())
+        format!("revision {} {}", self.revision, self.format_progress())
     }
 
     /// Like [`AckReport::summary`], but worded so that a timeout can't be mistaken for success.
-    fn failure(&self) -> String {
+    fn failure_message(&self) -> String {
         let last_error = self
             .last_error
             .as_ref()
@@ -224,12 +228,12 @@ impl AckReport {
             "not all callers confirmed revision {} within {}: it is {}{}",
             self.revision,
             format_duration(self.elapsed()),
-            self.state(),
+            self.format_progress(),
             last_error.unwrap_or_default()
         )
     }
 
-    fn state(&self) -> String {
+    fn format_progress(&self) -> String {
         let callers = u64::from(self.progress.callers) + u64::from(self.progress.absent);
         if callers == 0 {
             return "not confirmed; waiting for a replica that may have callers".to_owned();
@@ -335,7 +339,7 @@ mod tests {
         waiting.progress.absent = 12;
         let reported = "; waiting for 12 to reconnect";
         assert_eq!(
-            waiting.failure(),
+            waiting.failure_message(),
             format!(
                 "not all callers confirmed revision 8812 within 2.5 s: it is in effect on 3 of 15 callers after 14 ms{reported}"
             )
@@ -350,15 +354,15 @@ mod tests {
     fn missing_callers_are_not_reported_as_0_of_0() {
         let mut waiting = report(0, 0, false);
         assert!(
-            !waiting.failure().contains("0 of 0"),
+            !waiting.failure_message().contains("0 of 0"),
             "{}",
-            waiting.failure()
+            waiting.failure_message()
         );
         waiting.progress.absent = 1;
         assert!(
-            waiting.failure().contains("0 of 1"),
+            waiting.failure_message().contains("0 of 1"),
             "{}",
-            waiting.failure()
+            waiting.failure_message()
         );
     }
 

@@ -73,6 +73,7 @@ pub struct BalancerBuilder {
     verification: Option<PeerVerification>,
     pub(crate) options: CallOptions,
     has_retry_policy: bool,
+    /// Whether `untrusted_requests` was set explicitly.
     pub(crate) has_trust_setting: bool,
 }
 
@@ -366,7 +367,7 @@ impl BalancerBuilder {
             )));
         }
 
-        channel.first_picker().await;
+        channel.wait_for_first_picker().await;
         Ok(())
     }
 

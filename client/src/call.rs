@@ -70,7 +70,7 @@ pub struct PickInfo {
 
 /// Maximum transparent retries, which follow attempts that the endpoint never processed. These
 /// don't count against the retry policy.
-const NOT_SENT_MAX: usize = 16;
+const TRANSPARENT_RETRIES_MAX: usize = 16;
 
 /// Range of the random delay before the second and later retries, in milliseconds.
 ///
@@ -112,21 +112,21 @@ pub(crate) struct Call {
     is_grpc: bool,
     body: RequestBody,
     affinity: Affinity,
-    limit: Option<CallDeadline>,
+    deadline: Option<CallDeadline>,
     attempts: Attempts,
     /// Endpoints whose attempts failed or were hedged.
     tried: Vec<Arc<Endpoint>>,
     /// The number of attempts that an endpoint may have processed.
-    started: usize,
-    /// The number of attempts that no endpoint has processed. See [`NOT_SENT_MAX`].
+    attempt_count: usize,
+    /// The number of attempts that no endpoint has processed. See [`TRANSPARENT_RETRIES_MAX`].
     not_sent: usize,
     /// When the next retry or hedge is due.
-    next_attempt: Option<Instant>,
+    next_attempt_at: Option<Instant>,
     /// Whether the next attempt is a transparent retry, which bypasses the retry budget.
     is_transparent: bool,
     last_failure: Option<LastFailure>,
     /// The last attempt's endpoint, if that attempt failed without a response.
-    failed_at: Option<Arc<Endpoint>>,
+    failed_endpoint: Option<Arc<Endpoint>>,
     /// Declared last so that attempts are dropped, and recorded, before the final load report.
     channel: Arc<ServiceChannel>,
 }
@@ -145,7 +145,8 @@ pub(crate) fn call(
         head.headers.remove(GRPC_TIMEOUT);
     }
 
-    // A gRPC stream that's waiting for a response looks just like a stalled upload.
+    // Don't track upload stalls for trusted gRPC requests. A bidirectional stream that's waiting
+    // for a response sends nothing, so it would look just like a stalled upload.
     let is_grpc = is_grpc(&head.headers);
     let tracks_stalls = options.is_untrusted || !is_grpc;
 
@@ -155,9 +156,9 @@ pub(crate) fn call(
         service = &**channel.service(),
         path = head.uri.path()
     );
-    // `Call` is large enough that moving it would cost as much as picking an endpoint.
+    // Box the `Call`, which is so large that moving it would cost as much as picking an endpoint.
     let call = Box::new(Call {
-        limit: CallDeadline::earliest(&head.headers, deadline, options.timeout),
+        deadline: CallDeadline::earliest(&head.headers, deadline, options.timeout),
         is_grpc,
         affinity: Affinity::from_request(&head),
         channel,
@@ -166,12 +167,12 @@ pub(crate) fn call(
         body: RequestBody::new(body, tracks_stalls),
         attempts: Attempts::default(),
         tried: Vec::new(),
-        started: 0,
+        attempt_count: 0,
         not_sent: 0,
-        next_attempt: None,
+        next_attempt_at: None,
         is_transparent: false,
         last_failure: None,
-        failed_at: None,
+        failed_endpoint: None,
     });
 
     call.run().instrument(span)
@@ -185,7 +186,10 @@ impl Call {
 
         // Don't send a request whose deadline has already passed, since the timeout would count
         // against an instance that never had a chance to respond.
-        if self.limit.is_some_and(|limit| limit.after.is_zero()) {
+        if self
+            .deadline
+            .is_some_and(|deadline| deadline.timeout.is_zero())
+        {
             return Err(self.deadline_exceeded());
         }
 
@@ -203,23 +207,25 @@ impl Call {
         self.start(first);
 
         loop {
-            if self.attempts.is_empty() && self.next_attempt.is_none() {
+            if self.attempts.is_empty() && self.next_attempt_at.is_none() {
                 return self.fail();
             }
 
-            let deadline = self.limit.map(|limit| limit.end);
-            let timer = self.next_attempt.into_iter().chain(deadline).min();
-            match self.attempts.next(timer).await {
+            let expires_at = self.deadline.map(|deadline| deadline.expires_at);
+            let timer = self.next_attempt_at.into_iter().chain(expires_at).min();
+            match self.attempts.next_event(timer).await {
                 Event::Response(in_flight, response) => {
                     let is_retryable =
                         self.options.idempotent && self.options.retry.is_retryable(&response);
                     if !is_retryable {
                         return Ok(self.commit(in_flight, response));
                     }
-                    self.response_failed(in_flight, response);
+                    self.handle_retryable_response(in_flight, response);
                 }
-                Event::Failure(in_flight, failure) => self.attempt_failed(in_flight, failure),
-                Event::Timer if deadline.is_some_and(|end| end <= Instant::now()) => {
+                Event::Failure(in_flight, failure) => {
+                    self.handle_attempt_failure(in_flight, failure)
+                }
+                Event::Timer if expires_at.is_some_and(|end| end <= Instant::now()) => {
                     return Err(self.deadline_exceeded());
                 }
                 Event::Timer => Box::pin(self.start_next_attempt()).await,
@@ -229,7 +235,7 @@ impl Call {
 
     /// Waits for an endpoint.
     async fn pick(&mut self, choice: Option<GroupChoice>) -> Result<InFlight, Error> {
-        let deadline = self.limit.map(|limit| limit.end);
+        let expires_at = self.deadline.map(|deadline| deadline.expires_at);
         let wait_for_ready = self.options.wait_for_ready;
         let picked = self.channel.pick(
             choice,
@@ -237,45 +243,45 @@ impl Call {
             Some(&self.head),
             &self.affinity,
             wait_for_ready,
-            deadline,
+            expires_at,
         );
 
-        picked.await.map_err(|error| match self.limit {
-            Some(limit) if limit.end <= Instant::now() => Error::DeadlineExceeded {
+        picked.await.map_err(|error| match self.deadline {
+            Some(deadline) if deadline.expires_at <= Instant::now() => Error::DeadlineExceeded {
                 waiting_for: format!("an instance ({error})"),
-                after: limit.after,
+                after: deadline.timeout,
             },
             _ => error,
         })
     }
 
     fn start(&mut self, mut in_flight: InFlight) {
-        self.started += 1;
+        self.attempt_count += 1;
         self.is_transparent = false;
 
         match self.send(&mut in_flight) {
             Some(response) => {
-                self.count_retry();
+                self.mark_retried();
                 let timeout = if self.options.idempotent {
                     self.options.retry.attempt_timeout
                 } else {
                     None
                 };
                 self.attempts
-                    .add(self.started, in_flight, response, timeout);
-                self.next_attempt = self.next_hedge();
+                    .add(self.attempt_count, in_flight, response, timeout);
+                self.next_attempt_at = self.next_hedge();
             }
             None => {
                 let failure = Failure::new(Outcome::NotSent, "the request could not be sent");
-                self.attempt_failed(in_flight, failure);
+                self.handle_attempt_failure(in_flight, failure);
             }
         }
     }
 
     /// Marks the last failed attempt as retried, so that it isn't reported as the final result.
-    fn count_retry(&mut self) {
-        if let Some(endpoint) = self.failed_at.take() {
-            endpoint.request_retried();
+    fn mark_retried(&mut self) {
+        if let Some(endpoint) = self.failed_endpoint.take() {
+            endpoint.record_retry();
         }
         if let Some(LastFailure::Response(failed)) = &mut self.last_failure {
             failed.in_flight.call.is_retried = true;
@@ -297,17 +303,18 @@ impl Call {
     /// They have a lower limit, because the request itself may be what crashed the instance.
     fn can_retry(&self) -> bool {
         let policy = &self.options.retry;
-        let is_safe = self.head.method.is_safe() && self.started <= policy.safe_method_retries;
+        let is_safe =
+            self.head.method.is_safe() && self.attempt_count <= policy.safe_method_retries;
 
         (self.options.idempotent || is_safe)
-            && self.started < policy.max_attempts
+            && self.attempt_count < policy.max_attempts
             && self.body.is_available()
     }
 
     /// Schedules a retry, and keeps the response for the caller in case no later attempt succeeds.
-    fn response_failed(&mut self, mut in_flight: InFlight, response: Response<Incoming>) {
+    fn handle_retryable_response(&mut self, mut in_flight: InFlight, response: Response<Incoming>) {
         let (status, outcome) =
-            classify::response_head(response.status(), response.headers(), self.limit);
+            classify::response_head(response.status(), response.headers(), self.deadline);
         in_flight.call.status = status;
         in_flight.set_outcome(outcome.unwrap_or(Outcome::Failure));
         in_flight.call.is_retried = !self.attempts.is_empty();
@@ -322,7 +329,7 @@ impl Call {
     }
 
     /// Records an attempt that failed without a response, and schedules a retry if allowed.
-    fn attempt_failed(&mut self, in_flight: InFlight, mut failure: Failure) {
+    fn handle_attempt_failure(&mut self, in_flight: InFlight, mut failure: Failure) {
         let endpoint = Arc::clone(in_flight.endpoint());
         self.last_failure = Some(LastFailure::Error(Error::Transport {
             service: self.channel.service().to_string(),
@@ -333,7 +340,8 @@ impl Call {
             self.body.restore(unsent);
         }
 
-        // A refusal is only harmless if the request can be sent elsewhere.
+        // An unprocessed attempt is only harmless if the request can be resent. If its body was
+        // already consumed, count the attempt as a lost connection.
         if failure.outcome == Outcome::NotSent && !self.body.is_available() {
             failure.outcome = Outcome::ConnectionLost;
         }
@@ -344,11 +352,11 @@ impl Call {
             Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost
         ) {
             // If a hedge is still in flight, this failure already counts as retried. If not,
-            // `count_retry` marks it once a retry is actually sent.
+            // `mark_retried` marks it once a retry is actually sent.
             if self.attempts.is_empty() {
-                self.failed_at = Some(Arc::clone(&endpoint));
+                self.failed_endpoint = Some(Arc::clone(&endpoint));
             } else {
-                endpoint.request_retried();
+                endpoint.record_retry();
             }
         }
 
@@ -358,26 +366,26 @@ impl Call {
 
         // The endpoint never processed the request, so this doesn't use up an attempt.
         self.tried.push(endpoint);
-        self.started -= 1;
+        self.attempt_count -= 1;
         self.not_sent += 1;
-        self.is_transparent = self.body.is_available() && self.not_sent <= NOT_SENT_MAX;
-        self.next_attempt = self.is_transparent.then(Instant::now);
+        self.is_transparent = self.body.is_available() && self.not_sent <= TRANSPARENT_RETRIES_MAX;
+        self.next_attempt_at = self.is_transparent.then(Instant::now);
     }
 
     fn schedule_retry(&mut self, endpoint: Arc<Endpoint>) {
         self.tried.push(endpoint);
 
-        let delay = match self.started {
+        let delay = match self.attempt_count {
             1 => 0,
             _ => rand::rng().random_range(RETRY_DELAY_MS),
         };
         let at = Instant::now() + Duration::from_millis(delay);
-        self.next_attempt = self.can_retry().then_some(at);
+        self.next_attempt_at = self.can_retry().then_some(at);
     }
 
     /// Retries after a failure, or hedges an attempt that has no response yet.
     async fn start_next_attempt(&mut self) {
-        self.next_attempt = None;
+        self.next_attempt_at = None;
 
         let waiting: Vec<_> = self.attempts.endpoints().cloned().collect();
         let is_hedge = !waiting.is_empty();
@@ -386,7 +394,7 @@ impl Call {
         let group = self.tried.last().map(|last| Arc::clone(&last.group));
         let choice = group.clone().map(|group| GroupChoice::Retry {
             group,
-            failed_twice: self.started >= 2,
+            failed_twice: self.attempt_count >= 2,
         });
         let picked = if is_hedge {
             self.pick_hedge(choice, &waiting)
@@ -396,17 +404,17 @@ impl Call {
         let Some(in_flight) = picked else {
             if is_hedge {
                 // Try again after another hedge delay, when an endpoint may be available.
-                self.next_attempt = self.next_hedge();
+                self.next_attempt_at = self.next_hedge();
             }
             return;
         };
 
-        if !self.is_allowed(is_hedge) {
+        if !self.try_withdraw_budget(is_hedge) {
             return in_flight.end(Outcome::NotSent);
         }
 
         if let Some(group) = group.filter(|group| *group != in_flight.endpoint().group) {
-            self.channel.metrics().retried_in_other_group(&group);
+            self.channel.metrics().record_cross_group_retry(&group);
         }
         self.start(in_flight);
     }
@@ -418,7 +426,7 @@ impl Call {
             Err(error) => {
                 // Only return the pick error if the request was never sent. Replacing an earlier
                 // failure would hide that an instance may have processed it.
-                if self.started == 0 {
+                if self.attempt_count == 0 {
                     self.last_failure = Some(LastFailure::Error(error));
                 }
                 None
@@ -446,7 +454,7 @@ impl Call {
     /// Withdraws an attempt from the retry budget, returning `false` if it's exhausted.
     ///
     /// Transparent retries are always allowed. Also updates the retry metrics.
-    fn is_allowed(&self, is_hedge: bool) -> bool {
+    fn try_withdraw_budget(&self, is_hedge: bool) -> bool {
         let metrics = self.channel.metrics();
         let is_allowed = self.is_transparent || self.options.retry.withdraw();
         let counter = match (is_allowed, self.is_transparent, is_hedge) {
@@ -461,20 +469,22 @@ impl Call {
 
     fn deadline_exceeded(&mut self) -> Error {
         let service = self.channel.service();
-        let waiting_for = match self.attempts.deadline_exceeded() {
+        let waiting_for = match self.attempts.cancel_on_deadline() {
             Some(endpoint) => {
                 let address = endpoint.connection.address();
                 format!("a response from {service} at {address}")
             }
             None => format!("a response from {service}"),
         };
-        let after = self.limit.map_or(Duration::ZERO, |limit| limit.after);
+        let after = self
+            .deadline
+            .map_or(Duration::ZERO, |deadline| deadline.timeout);
         Error::DeadlineExceeded { waiting_for, after }
     }
 
     /// Returns the last failure once no attempts remain.
     fn fail(mut self: Box<Self>) -> Result<Response<ResponseBody>, Error> {
-        if self.started == 0 {
+        if self.attempt_count == 0 {
             let rule_group = self.channel.rule_group(Some(&self.head));
             self.channel
                 .subscription()
@@ -517,7 +527,7 @@ impl Call {
         let is_grpc = is_grpc(&head.headers);
         let is_complete = incoming.is_end_stream();
         let (status, head_outcome) =
-            classify::response_head(head.status, &head.headers, self.limit);
+            classify::response_head(head.status, &head.headers, self.deadline);
         in_flight.call.status = status;
         in_flight.call.is_retried = false;
 
@@ -529,21 +539,21 @@ impl Call {
             // protocol. Untrusted requests are exempt, since end users control their content type.
             Some(Outcome::Failure)
         } else if is_complete {
-            let (_, outcome) = classify::response_end(status, None, is_grpc, self.limit);
+            let (_, outcome) = classify::response_end(status, None, is_grpc, self.deadline);
             Some(outcome)
         } else {
             None
         };
 
-        map_cancel_to_deadline_exceeded(&mut head.headers, self.limit);
-        in_flight.response_started(outcome);
+        map_cancel_to_deadline_exceeded(&mut head.headers, self.deadline);
+        in_flight.record_response_start(outcome);
         in_flight.sample_response(&head);
         if is_complete {
             in_flight.call.end_body();
         }
 
         let channel = Arc::clone(&self.channel);
-        let mut body = ResponseBody::new(incoming, &head, channel, in_flight, self.limit);
+        let mut body = ResponseBody::new(incoming, &head, channel, in_flight, self.deadline);
         if let Some(SocketClosed(closed)) = head.extensions.remove() {
             body.end_request_after(closed.cancelled_owned());
         } else if let Some(outcome) = outcome {

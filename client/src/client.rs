@@ -9,7 +9,7 @@ use trimtab_client_core::caller_info::CallerInfo;
 
 use crate::balancer::BalancerBuilder;
 use crate::client_inner::ClientInner;
-use crate::endpoint::open_connections::CONNECTIONS_MAX;
+use crate::endpoint::open_connections::CONNECTIONS_SOFT_LIMIT;
 use crate::environment::{self, setting};
 use crate::error::Error;
 use crate::http_client::HttpBuilder;
@@ -287,7 +287,7 @@ impl ClientBuilder {
             zone: setting(self.zone, environment::ZONE)?
                 .unwrap_or_default()
                 .into(),
-            connections_max: *CONNECTIONS_MAX,
+            connections_max: *CONNECTIONS_SOFT_LIMIT,
             instance_metrics: self.instance_metrics,
             reads_bodies: !self.skips_bodies,
         });

@@ -42,6 +42,7 @@ pub(crate) struct ClientInner {
     /// Keeps views on disk for the next process.
     cache: Option<Arc<Cache>>,
     stop: CancellationToken,
+    /// Cancels `stop` once the client and all of its channels are dropped.
     streams: Arc<DropGuard>,
 }
 

@@ -52,7 +52,7 @@ impl InFlight {
         stream: Option<StreamPermit>,
     ) -> Self {
         Self {
-            call: endpoint.request_started(
+            call: endpoint.record_request_start(
                 request,
                 context.bucket,
                 context.follows_weights,
@@ -94,15 +94,15 @@ impl InFlight {
     }
 
     /// Records the arrival of response headers. `outcome` is set if the headers determine it.
-    pub(crate) fn response_started(&mut self, outcome: Option<Outcome>) {
+    pub(crate) fn record_response_start(&mut self, outcome: Option<Outcome>) {
         self.endpoint.connection.record_response();
         if outcome.is_none_or(Outcome::is_healthy_response) {
             self.endpoint
-                .response_started(&mut self.call, Instant::now());
+                .record_response_start(&mut self.call, Instant::now());
         }
     }
 
-    /// Offers the final response for sampling. Call this after [`InFlight::response_started`].
+    /// Offers the final response for sampling. Call this after [`InFlight::record_response_start`].
     pub(crate) fn sample_response(&mut self, head: &response::Parts) {
         self.endpoint
             .sample_response(&mut self.call, head, rand::random);
@@ -121,7 +121,7 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         let endpoint = &self.endpoint;
-        if endpoint.request_ended(&self.call, self.outcome, Instant::now()) {
+        if endpoint.record_request_end(&self.call, self.outcome, Instant::now()) {
             endpoint.connection.request_outlier_check();
         }
     }

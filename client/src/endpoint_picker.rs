@@ -218,7 +218,7 @@ impl PickedEndpoint {
     /// This stops the latency measurement but leaves the request in flight. Dropping the endpoint
     /// afterward counts as a success.
     pub fn established(&mut self) {
-        self.in_flight.response_started(None);
+        self.in_flight.record_response_start(None);
         self.in_flight.set_outcome(Outcome::Success);
     }
 

@@ -17,7 +17,7 @@ pub(crate) struct LocalRelease {
     is_fixed: bool,
     /// The `SERVICE/GROUP` of each started instance. Holds at most two, which is enough to detect
     /// ambiguity.
-    started: Mutex<BTreeSet<String>>,
+    instance_releases: Mutex<BTreeSet<String>>,
 }
 
 impl LocalRelease {
@@ -26,7 +26,7 @@ impl LocalRelease {
             configured: caller.part_of.clone(),
             caller: watch::Sender::new(caller),
             is_fixed,
-            started: Mutex::default(),
+            instance_releases: Mutex::default(),
         }
     }
 
@@ -38,14 +38,17 @@ impl LocalRelease {
     ///
     /// If its instances belong to different releases, requests can't be attributed to any one of
     /// them, so this reverts to the configured release.
-    pub(crate) fn instance_started(&self, service: &str, group: &str) {
+    pub(crate) fn record_instance_start(&self, service: &str, group: &str) {
         let release = format!("{service}/{group}");
-        let mut started = self.started.lock();
-        if self.is_fixed || started.len() > 1 || !started.insert(release.clone()) {
+        let mut instance_releases = self.instance_releases.lock();
+        if self.is_fixed
+            || instance_releases.len() > 1
+            || !instance_releases.insert(release.clone())
+        {
             return;
         }
 
-        let part_of = if started.len() == 1 {
+        let part_of = if instance_releases.len() == 1 {
             release
         } else {
             self.configured.clone()

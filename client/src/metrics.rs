@@ -37,7 +37,7 @@ impl ServiceMetrics {
     }
 
     /// Counts a retry or hedge that failed over from `group` to another group.
-    pub(crate) fn retried_in_other_group(&self, group: &Arc<str>) {
+    pub(crate) fn record_cross_group_retry(&self, group: &Arc<str>) {
         let labels = vec![
             Label::new("service", Arc::clone(&self.service)),
             Label::new("group", Arc::clone(group)),

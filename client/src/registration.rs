@@ -244,11 +244,12 @@ impl RegistrationBuilder {
         }));
         self.client
             .local_release()
-            .instance_started(&self.request.service, &self.instance.group);
+            .record_instance_start(&self.request.service, &self.instance.group);
         self.request.instance = Some(self.instance);
 
         let leases = self.client.leases();
         leases.add(&lease)?;
+        // Warn only once, when the service's second instance is added.
         if leases.count(&lease.key.service) == 2 {
             tracing::warn!(
                 service = lease.key.service,

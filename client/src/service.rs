@@ -171,7 +171,7 @@ impl ServiceChannel {
     }
 
     /// Waits until the first picker has been published.
-    pub(crate) async fn first_picker(&self) {
+    pub(crate) async fn wait_for_first_picker(&self) {
         let mut version = self.shared.version.subscribe();
         // This can't fail, because `self` keeps the sender alive.
         let _ = version.wait_for(|version| *version > 0).await;
@@ -235,7 +235,7 @@ impl ServiceChannel {
             .loads()
             .wait(is_first_attempt, self.rule_group(request));
         let Ok(_permit) = self.shared.waiting.try_acquire() else {
-            return Err(self.shared.no_instance(request));
+            return Err(self.shared.no_instance_error(request));
         };
 
         let mut version = self.shared.version.subscribe();
@@ -268,7 +268,7 @@ impl ServiceChannel {
 
         self.check_running()?;
         let in_flight = picked.ok_or_else(|| self.no_endpoint_error(request))?;
-        waiting.found();
+        waiting.disarm();
         Ok(in_flight)
     }
 
@@ -290,7 +290,7 @@ impl ServiceChannel {
 
     /// Builds the most informative error for a request that found no endpoint.
     fn no_endpoint_error(&self, request: Option<&request::Parts>) -> Error {
-        let mut error = self.shared.no_instance(request);
+        let mut error = self.shared.no_instance_error(request);
 
         let reason = match *self.subscription.view_state().borrow() {
             ViewState::Unknown => "the registry has not responded yet; check TRIMTAB_ENDPOINTS",
@@ -301,9 +301,9 @@ impl ServiceChannel {
         };
         // If a TLS failure blocked the first view, report that as the root cause.
         if self.revision() == 0
-            && let Some(untrusted) = self.subscription.untrusted()
+            && let Some(auth_error) = self.subscription.auth_error()
         {
-            return untrusted;
+            return auth_error;
         }
 
         if let Error::NoInstance { last_error, .. } = &mut error {
@@ -376,7 +376,7 @@ impl Shared {
         picker.should_wait()
     }
 
-    fn no_instance(&self, request: Option<&request::Parts>) -> Error {
+    fn no_instance_error(&self, request: Option<&request::Parts>) -> Error {
         self.metrics.no_instance.increment(1);
         let last_error = self.context.last_error.lock();
         let picker = self.picker.load();
@@ -477,7 +477,8 @@ impl Worker {
         while Arc::strong_count(&replaced) > 1 && since.elapsed() < PICKER_RELEASE_TIMEOUT {
             sleep(Duration::from_millis(1)).await;
         }
-        self.subscription.view_applied(newest.revision(), source);
+        self.subscription
+            .mark_view_applied(newest.revision(), source);
     }
 
     /// Runs periodic maintenance and rebuilds the picker if anything changed.

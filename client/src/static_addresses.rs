@@ -17,7 +17,8 @@ const GROUP: &str = "static";
 
 pub(crate) struct StaticAddresses {
     views: BTreeMap<String, ViewState>,
-    /// No watch stream serves these, so the registry never hears about this traffic.
+    /// Subscriptions to the pinned services. They aren't attached to a watch stream, so their
+    /// traffic is never reported to the registry.
     subscriptions: Arc<SharedSubscriptions>,
 }
 
@@ -35,7 +36,7 @@ impl StaticAddresses {
         let mut views = BTreeMap::new();
         for (service, addresses) in services {
             check_name(&service)?;
-            let view = view(&service, &addresses, credentials)?;
+            let view = build_view(&service, &addresses, credentials)?;
 
             tracing::warn!(
                 service,
@@ -87,7 +88,7 @@ fn parse_variable(text: &str) -> Result<BTreeMap<String, String>, Error> {
     Ok(services)
 }
 
-fn view(
+fn build_view(
     service: &str,
     addresses: &str,
     credentials: Option<&Credentials>,
@@ -95,7 +96,7 @@ fn view(
     let addresses: BTreeSet<&str> = addresses.split(',').map(str::trim).collect();
     let instances = addresses
         .into_iter()
-        .map(|address| instance(service, address, credentials))
+        .map(|address| build_instance(service, address, credentials))
         .collect::<Result<_, _>>()?;
 
     let weight = wire::GroupWeight {
@@ -124,7 +125,7 @@ fn view(
     })
 }
 
-fn instance(
+fn build_instance(
     service: &str,
     text: &str,
     credentials: Option<&Credentials>,

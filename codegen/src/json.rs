@@ -8,11 +8,11 @@ use prost_types::field_descriptor_proto::Type;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use tonic_prost_build::Builder;
 
-const PUBLIC: &str = "trimtab.v1";
+const PUBLIC_PACKAGE: &str = "trimtab.v1";
 
 /// Packages that serialize to JSON, and their Rust modules.
 pub(super) const PACKAGES: [(&str, &str); 2] = [
-    (PUBLIC, "crate::v1"),
+    (PUBLIC_PACKAGE, "crate::v1"),
     ("trimtab.screens.v1alpha1", "crate::screens::v1alpha1"),
 ];
 
@@ -77,10 +77,10 @@ pub(super) fn derive(mut builder: Builder, descriptors: &FileDescriptorSet) -> B
     }
     for name in DESERIALIZABLE {
         let derive = "#[derive(serde::Deserialize)] #[serde(deny_unknown_fields)]";
-        builder = builder.type_attribute(format!(".{PUBLIC}.{name}"), derive);
+        builder = builder.type_attribute(format!(".{PUBLIC_PACKAGE}.{name}"), derive);
     }
     for name in ["IgnoreRule", "RolloutPlan"] {
-        builder = builder.type_attribute(format!(".{PUBLIC}.{name}"), "#[serde(default)]");
+        builder = builder.type_attribute(format!(".{PUBLIC_PACKAGE}.{name}"), "#[serde(default)]");
     }
 
     let mut fields = Vec::new();

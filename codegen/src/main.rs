@@ -23,21 +23,21 @@ use std::path::{Path, PathBuf};
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
 fn main() {
-    for (path, content) in outdated() {
+    for (path, content) in generate_outdated_files() {
         fs::write(root().join(&path), content).expect("failed to write generated file");
         println!("wrote {}", path.display());
     }
 }
 
 /// Generates every file and returns those that differ from the copy on disk.
-fn outdated() -> Files {
+fn generate_outdated_files() -> Files {
     let mut files = protos::files();
 
-    let api = openapi::description();
+    let api = openapi::generate();
     let texts = [
         ("server/src/api/http/openapi.json", format!("{api:#}\n")),
-        ("docs/reference/http.md", pages::http_paths(&api)),
-        ("docs/reference/alarms.md", pages::alarms()),
+        ("docs/reference/http.md", pages::render_http_api(&api)),
+        ("docs/reference/alarms.md", pages::render_alarms()),
     ];
     files.extend(texts.map(|(path, text)| (path.into(), text.into_bytes())));
 
@@ -60,7 +60,7 @@ fn read(path: &str) -> String {
 mod tests {
     #[test]
     fn generated_files_are_current() {
-        let outdated: Vec<_> = super::outdated().into_keys().collect();
+        let outdated: Vec<_> = super::generate_outdated_files().into_keys().collect();
         assert!(
             outdated.is_empty(),
             "generated files are out of date: {outdated:#?}\nrun `cargo run -p trimtab-codegen`"

@@ -11,14 +11,21 @@ use prost_types::{
 use serde_json::{Map, Value, json};
 
 use crate::json;
-use crate::protos::PROTO;
+use crate::protos::TRIMTAB_PROTOS;
 
-const REFERENCE: &str = "#/components/schemas/";
+const SCHEMA_REF_PREFIX: &str = "#/components/schemas/";
+
+// Field numbers from `descriptor.proto`. A descriptor path identifies a declaration by alternating
+// these numbers with indexes into the corresponding repeated fields.
+const MESSAGE_TYPE_TAG: i32 = 4;
+const ENUM_TYPE_TAG: i32 = 5;
+const FIELD_TAG: i32 = 2;
+const ONEOF_DECL_TAG: i32 = 8;
 
 /// A `.proto` file's leading comments, keyed by descriptor path.
 struct Comments(HashMap<Vec<i32>, String>);
 
-pub(crate) fn description() -> Value {
+pub(crate) fn generate() -> Value {
     let source = crate::read("server/src/api/http/openapi.toml");
     let source: Value = toml::from_str(&source).expect("failed to parse openapi.toml");
     let mut paths = json!({});
@@ -29,36 +36,36 @@ pub(crate) fn description() -> Value {
         let (method, path) = route
             .split_once(' ')
             .expect("route should be `METHOD PATH`");
-        paths[path][method.to_lowercase()] = operation(path, definition, &source);
+        paths[path][method.to_lowercase()] = build_operation(path, definition, &source);
     }
-    let mut all = message_schemas();
-    all.extend(object(&source["schemas"]));
-    let mut used = Map::new();
-    add_referenced(&paths, &all, &mut used);
+    let mut all_schemas = message_schemas();
+    all_schemas.extend(to_object(&source["schemas"]));
+    let mut used_schemas = Map::new();
+    add_referenced(&paths, &all_schemas, &mut used_schemas);
     json!({
         "openapi": "3.1.0",
         "info": source["info"],
         "paths": paths,
-        "components": {"schemas": used},
+        "components": {"schemas": used_schemas},
     })
 }
 
-fn operation(path: &str, source: &Value, common: &Value) -> Value {
+fn build_operation(path: &str, source: &Value, common: &Value) -> Value {
     let content = |media_type: &str, schema: Value| json!({media_type: {"schema": schema}});
     let response = match source["response"]
         .as_str()
         .expect("operation should have a response")
     {
         media_type if media_type.contains('/') => content(media_type, json!({})),
-        message => content("application/json", reference(message)),
+        message => content("application/json", schema_ref(message)),
     };
-    let error = content("application/json", reference("Error"));
-    let in_path = object(&common["path"]).into_iter();
+    let error = content("application/json", schema_ref("Error"));
+    let in_path = to_object(&common["path"]).into_iter();
     let in_path = in_path.filter(|(name, _)| path.contains(&format!("{{{name}}}")));
     let in_path = in_path.map(
         |(name, schema)| json!({"name": name, "in": "path", "required": true, "schema": schema}),
     );
-    let in_query = object(&source["query"]).into_iter();
+    let in_query = to_object(&source["query"]).into_iter();
     let in_query =
         in_query.map(|(name, schema)| json!({"name": name, "in": "query", "schema": schema}));
     let mut operation = json!({
@@ -72,8 +79,8 @@ fn operation(path: &str, source: &Value, common: &Value) -> Value {
         },
     });
     if source["body"].is_object() {
-        let mut properties = object(&common["options"]);
-        properties.extend(object(&source["body"]));
+        let mut properties = to_object(&common["options"]);
+        properties.extend(to_object(&source["body"]));
         let schema = json!({
             "type": "object",
             "properties": properties,
@@ -86,28 +93,34 @@ fn operation(path: &str, source: &Value, common: &Value) -> Value {
     operation
 }
 
-/// Adds every schema that `value` references, directly or transitively, to `used`.
-fn add_referenced(value: &Value, all: &Map<String, Value>, used: &mut Map<String, Value>) {
+/// Adds every schema that `value` references, directly or transitively, to `used_schemas`.
+fn add_referenced(
+    value: &Value,
+    all_schemas: &Map<String, Value>,
+    used_schemas: &mut Map<String, Value>,
+) {
     match value {
         Value::String(text) => {
-            if let Some(name) = text.strip_prefix(REFERENCE)
-                && used.insert(name.to_owned(), all[name].clone()).is_none()
+            if let Some(name) = text.strip_prefix(SCHEMA_REF_PREFIX)
+                && used_schemas
+                    .insert(name.to_owned(), all_schemas[name].clone())
+                    .is_none()
             {
-                add_referenced(&all[name], all, used);
+                add_referenced(&all_schemas[name], all_schemas, used_schemas);
             }
         }
         Value::Array(values) => values
             .iter()
-            .for_each(|inner| add_referenced(inner, all, used)),
+            .for_each(|inner| add_referenced(inner, all_schemas, used_schemas)),
         Value::Object(fields) => fields
             .values()
-            .for_each(|inner| add_referenced(inner, all, used)),
+            .for_each(|inner| add_referenced(inner, all_schemas, used_schemas)),
         _ => {}
     }
 }
 
 fn message_schemas() -> Map<String, Value> {
-    let files = protox::compile(PROTO, [crate::root().join("proto")])
+    let files = protox::compile(TRIMTAB_PROTOS, [crate::root().join("proto")])
         .expect("failed to compile .proto files");
     let public = files.file.iter().filter(|file| {
         json::PACKAGES
@@ -123,13 +136,13 @@ fn message_schemas() -> Map<String, Value> {
             schemas.insert(message.name().to_owned(), schema);
         }
         for (index, enumeration) in (0..).zip(&file.enum_type) {
-            let schema = comments.describe(&[5, index], enum_schema(enumeration));
+            let schema = comments.describe(&[ENUM_TYPE_TAG, index], enum_schema(enumeration));
             schemas.insert(enumeration.name().to_owned(), schema);
         }
     }
     for (outer, inner) in flattened {
-        let mut properties = object(&schemas[&inner]["properties"]);
-        properties.extend(object(&schemas[&outer]["properties"]));
+        let mut properties = to_object(&schemas[&inner]["properties"]);
+        properties.extend(to_object(&schemas[&outer]["properties"]));
         schemas[&outer]["required"] = json!(Vec::from_iter(properties.keys()));
         schemas[&outer]["properties"] = properties.into();
     }
@@ -160,7 +173,7 @@ fn message_schema(
         let name = renamed.and_then(|rest| rest.split('"').next());
         let name = name.unwrap_or(field.name()).to_owned();
         let schema = field_schema(message, field, &attribute);
-        let schema = comments.describe(&[4, index, 2, number], schema);
+        let schema = comments.describe(&[MESSAGE_TYPE_TAG, index, FIELD_TAG, number], schema);
         match field.oneof_index.filter(|_| !field.proto3_optional()) {
             Some(oneof) => oneofs.entry(oneof).or_default().insert(name, schema),
             None => properties.insert(name, schema),
@@ -169,17 +182,21 @@ fn message_schema(
     for (oneof, fields) in oneofs {
         let schema = json!({"type": ["object", "null"], "properties": fields, "maxProperties": 1});
         let name = message.oneof_decl[oneof as usize].name().to_owned();
-        properties.insert(name, comments.describe(&[4, index, 8, oneof], schema));
+        properties.insert(
+            name,
+            comments.describe(&[MESSAGE_TYPE_TAG, index, ONEOF_DECL_TAG, oneof], schema),
+        );
     }
     let required = Vec::from_iter(properties.keys());
     let schema = json!({"type": "object", "required": required, "properties": properties});
-    comments.describe(&[4, index], schema)
+    comments.describe(&[MESSAGE_TYPE_TAG, index], schema)
 }
 
 /// Returns a field's schema, taking into account the serializer named in its serde `attribute`.
 fn field_schema(message: &DescriptorProto, field: &FieldDescriptorProto, attribute: &str) -> Value {
     let uses = |function: &str| attribute.contains(&format!("::{function}"));
     let map_of = |values: Value| json!({"type": "object", "additionalProperties": values});
+    // Protobuf represents a map as a nested entry message, whose second field is the value.
     let mut entries = message.nested_type.iter();
     if let Some(entry) = entries.find(|entry| entry.name() == type_name(field)) {
         return map_of(field_schema(entry, &entry.field[1], ""));
@@ -191,7 +208,7 @@ fn field_schema(message: &DescriptorProto, field: &FieldDescriptorProto, attribu
         }
         _ if uses("milliseconds") => json!({"type": "number"}),
         _ if uses("hexadecimal") => json!({"type": "string"}),
-        Type::Enum | Type::Message => reference(type_name(field)),
+        Type::Enum | Type::Message => schema_ref(type_name(field)),
         Type::String => json!({"type": "string"}),
         Type::Bool => json!({"type": "boolean"}),
         Type::Double | Type::Float => json!({"type": "number"}),
@@ -230,11 +247,11 @@ fn type_name(field: &FieldDescriptorProto) -> &str {
     field.type_name().rsplit('.').next().unwrap_or_default()
 }
 
-fn reference(name: &str) -> Value {
-    json!({"$ref": format!("{REFERENCE}{name}")})
+fn schema_ref(name: &str) -> Value {
+    json!({"$ref": format!("{SCHEMA_REF_PREFIX}{name}")})
 }
 
-fn object(value: &Value) -> Map<String, Value> {
+fn to_object(value: &Value) -> Map<String, Value> {
     value.as_object().cloned().unwrap_or_default()
 }
 

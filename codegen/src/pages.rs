@@ -6,14 +6,14 @@ use serde_json::Value;
 
 use crate::read;
 
-const ALARMS: &str = "# Alarms
+const ALARMS_HEADER: &str = "# Alarms
 
 This page lists service alarms first, followed by alarms about the registry itself. See the
 [monitoring guide](../guides/monitoring.md#read-alarms) for what each severity means. The page is
 generated from `alarm.proto`.
 ";
 
-const PATHS: &str = "# HTTP API reference
+const HTTP_API_HEADER: &str = "# HTTP API reference
 
 This page is generated from `/openapi.json`, which also contains the response schemas. See the
 [HTTP API guide](../guides/http-api.md) for examples and error handling.
@@ -23,10 +23,10 @@ This page is generated from `/openapi.json`, which also contains the response sc
 ///
 /// Each comment must start with the severity and contain an `Action: ` line. An optional
 /// `See docs/PATH` line becomes a link.
-pub(crate) fn alarms() -> String {
+pub(crate) fn render_alarms() -> String {
     let proto = read("proto/trimtab/v1/alarm.proto");
     let (_, kinds) = proto.split_once("ALARM_KIND_UNSPECIFIED").expect("kinds");
-    let (mut page, mut comment) = (ALARMS.to_owned(), String::new());
+    let (mut page, mut comment) = (ALARMS_HEADER.to_owned(), String::new());
     for line in kinds.lines().map(str::trim) {
         if let Some(path) = line.strip_prefix("// See docs/") {
             writeln!(comment, "[Details](../{path})").expect("written");
@@ -47,10 +47,10 @@ pub(crate) fn alarms() -> String {
     page
 }
 
-pub(crate) fn http_paths(api: &Value) -> String {
-    let mut page = PATHS.to_owned();
-    for (path, methods) in entries(&api["paths"]) {
-        for (method, operation) in entries(methods) {
+pub(crate) fn render_http_api(api: &Value) -> String {
+    let mut page = HTTP_API_HEADER.to_owned();
+    for (path, methods) in sorted_entries(&api["paths"]) {
+        for (method, operation) in sorted_entries(methods) {
             let (method, summary) = (method.to_uppercase(), text(&operation["summary"]));
             write!(page, "\n## `{method} {path}`\n\n{summary}.\n").expect("written");
             let rows = field_rows(api, operation);
@@ -73,7 +73,7 @@ fn field_rows(api: &Value, operation: &Value) -> String {
     let query = query.map(|parameter| (text(&parameter["name"]), &parameter["schema"]));
     let body = &operation["requestBody"]["content"]["application/json"]["schema"];
     let mut rows = String::new();
-    for (name, schema) in query.chain(entries(&body["properties"])) {
+    for (name, schema) in query.chain(sorted_entries(&body["properties"])) {
         let pointer = text(&schema["$ref"]).strip_prefix('#');
         let schema = pointer
             .and_then(|pointer| api.pointer(pointer))
@@ -94,7 +94,7 @@ fn field_rows(api: &Value, operation: &Value) -> String {
 
 /// Returns an object's entries sorted by key, since `serde_json`'s own order depends on a Cargo
 /// feature.
-fn entries(object: &Value) -> Vec<(&str, &Value)> {
+fn sorted_entries(object: &Value) -> Vec<(&str, &Value)> {
     let entries = object.as_object().into_iter().flatten();
     let mut entries = Vec::from_iter(entries.map(|(name, value)| (name.as_str(), value)));
     entries.sort_by_key(|(name, _)| *name);

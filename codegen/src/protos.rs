@@ -10,7 +10,7 @@ use tonic_prost_build::Builder;
 use crate::{Files, json, root};
 
 /// The `.proto` files for Trimtab's own protocols and the supported subset of xDS.
-pub(crate) const PROTO: &[&str] = &[
+pub(crate) const TRIMTAB_PROTOS: &[&str] = &[
     "trimtab/v1/discovery_service.proto",
     "trimtab/v1/registration_service.proto",
     "trimtab/v1/routing_service.proto",
@@ -29,7 +29,7 @@ pub(crate) const PROTO: &[&str] = &[
 ];
 
 /// The subset of etcd's API used by the benchmarks, which only need a client.
-const BENCH: &[&str] = &["etcd.proto"];
+const BENCH_PROTOS: &[&str] = &["etcd.proto"];
 
 pub(crate) fn files() -> Files {
     // `BTreeMap` makes the encoding deterministic. Clients and servers are feature-gated because
@@ -38,18 +38,18 @@ pub(crate) fn files() -> Files {
         .btree_map(".")
         .client_mod_attribute(".", "#[cfg(feature = \"grpc\")]")
         .server_mod_attribute(".", "#[cfg(feature = \"grpc\")]");
-    let descriptors = compile("proto", PROTO);
+    let descriptors = compile("proto", TRIMTAB_PROTOS);
     let builder = json::derive(builder, &descriptors);
     let mut files = generate(builder, descriptors, "proto/src/generated");
 
     files.extend(generate(
         tonic_prost_build::configure().build_server(false),
-        compile("bench/proto", BENCH),
+        compile("bench/proto", BENCH_PROTOS),
         "bench/src/backends/generated",
     ));
 
     // Replicas serve these descriptors through gRPC reflection.
-    let mut public = PROTO.to_vec();
+    let mut public = TRIMTAB_PROTOS.to_vec();
     public.retain(|file| file.starts_with("trimtab/v1/"));
     let descriptors = compile("proto", &public).encode_to_vec();
     files.insert("proto/src/trimtab.v1.binpb".into(), descriptors);

@@ -54,6 +54,7 @@ pub(crate) struct Controller {
     pub(crate) admin: AdminClient,
     pub(crate) source: String,
     pub(crate) sets: watch::Receiver<Sets>,
+    /// Whether this is the source's active controller. A standby leaves Rollouts alone.
     pub(crate) is_active: watch::Receiver<bool>,
     /// Each Event's last message and write time, by Rollout UID and Event key. This only avoids
     /// redundant writes, so it's safe to lose.
@@ -94,11 +95,11 @@ impl Controller {
         let releases = match releases {
             Ok(releases) => releases,
             Err(event) => {
-                self.write(argo, event.into_iter().collect()).await;
+                self.record_events(argo, event.into_iter().collect()).await;
                 return BUSY_INTERVAL;
             }
         };
-        let Some(service) = self.read(&releases).await else {
+        let Some(service) = self.read_service_state(&releases).await else {
             return BUSY_INTERVAL;
         };
 
@@ -107,7 +108,7 @@ impl Controller {
             events.extend(self.try_action(argo, &releases, &service, &action).await);
         }
         events.extend(object::warnings(argo));
-        self.write(argo, events).await;
+        self.record_events(argo, events).await;
 
         if releases.pause.is_none() && service.has_all_traffic(&releases.stable.group) {
             IDLE_INTERVAL
@@ -140,7 +141,7 @@ impl Controller {
         }
 
         match self.execute(argo, releases, service, action).await {
-            Ok(true) => events::after(action, releases, service),
+            Ok(true) => events::for_completed_action(action, releases, service),
             Ok(false) => None,
             Err(error) => {
                 self.rejections.lock().record(uid, attempt, Instant::now());
@@ -152,7 +153,7 @@ impl Controller {
 
     /// Fetches the service's state from the registry. Returns `None` if the service isn't
     /// registered yet or no fresh, consistent state is available.
-    async fn read(&self, releases: &Releases) -> Option<ServiceState> {
+    async fn read_service_state(&self, releases: &Releases) -> Option<ServiceState> {
         let name = &releases.service;
         let log = |error: &_| tracing::debug!(service = %name, "failed to read service: {error}");
 
@@ -165,7 +166,8 @@ impl Controller {
             .ok()?;
         let mut status = self.admin.describe(name).await.inspect_err(log).ok()?;
 
-        // The sync controller never starts a bake, so it treats a bake's moves as manual changes.
+        // The sync controller never starts a bake. Ignore bakes, so that any route change they make
+        // is treated like a manual change.
         list.rollouts.retain(|rollout| !rollout.plan().is_bake);
         status.rollout.take_if(|rollout| rollout.plan().is_bake);
 
@@ -176,11 +178,11 @@ impl Controller {
             .iter()
             .any(|rollout| rollout.route_revision > status.route_revision);
         let state = |rollout: &Rollout| (rollout.id, rollout.state);
-        let has_moved = status
+        let has_rollout_changed = status
             .rollout
             .as_ref()
             .is_some_and(|later| Some(state(later)) != list.rollouts.first().map(state));
-        if has_moved || list.possibly_stale || status.possibly_stale || is_behind {
+        if has_rollout_changed || list.possibly_stale || status.possibly_stale || is_behind {
             return None;
         }
 
@@ -200,7 +202,7 @@ impl Controller {
     }
 
     /// Records a Rollout's Events, skipping recent duplicates.
-    async fn write(&self, argo: &ArgoRollout, events: Vec<Event>) {
+    async fn record_events(&self, argo: &ArgoRollout, events: Vec<Event>) {
         self.written_events
             .lock()
             .retain(|_, (_, at)| at.elapsed() < REFRESH_INTERVAL);

@@ -57,7 +57,7 @@ pub(crate) struct Inventory {
     namespaces: BTreeMap<String, Namespace>,
     /// Whether to group an Argo Rollout's Pods by template hash.
     pub(crate) groups_by_template: bool,
-    /// The last result of [`Inventory::sets`].
+    /// The last result of [`Inventory::build_sets`].
     sets: BTreeMap<String, Set>,
 }
 
@@ -93,7 +93,7 @@ impl Inventory {
             return;
         };
 
-        let by_name = |mut summary: PodSummary| {
+        let to_entry = |mut summary: PodSummary| {
             if self.groups_by_template
                 && let Some(running) = &mut summary.running
             {
@@ -104,10 +104,10 @@ impl Inventory {
 
         match update {
             Update::Listed(summaries) => {
-                *pods = summaries.into_iter().map(by_name).collect();
+                *pods = summaries.into_iter().map(to_entry).collect();
                 *problem = Some(String::new());
             }
-            Update::Changed(summary) => pods.extend([by_name(*summary)]),
+            Update::Changed(summary) => pods.extend([to_entry(*summary)]),
             Update::Deleted(name) => {
                 pods.remove(&name);
             }
@@ -138,8 +138,9 @@ impl Inventory {
 
     /// Returns the reason that instance sets can't be built, if any.
     ///
-    /// On startup, every namespace's first list must succeed or fail. A service is claimed by the
-    /// namespace with its oldest Pod, which could be one that hasn't been listed yet.
+    /// A service is claimed by the namespace that contains its oldest Pod, and that could be any
+    /// namespace. On startup, no sets are built until every namespace's first Pod list has either
+    /// succeeded or failed.
     pub(crate) fn problem(&self) -> Option<String> {
         for (name, namespace) in &self.namespaces {
             if namespace.problem.is_none() {
@@ -179,7 +180,7 @@ impl Inventory {
     ///
     /// Unchanged sets reuse their previous `Arc`, so they can be compared by pointer. `node_zone`
     /// returns `None` for Nodes that haven't been looked up yet.
-    pub(crate) fn sets<'z>(
+    pub(crate) fn build_sets<'z>(
         &mut self,
         node_zone: impl Fn(&str) -> Option<&'z str>,
         now: Timestamp,
@@ -264,7 +265,7 @@ mod tests {
     }
 
     fn catalog(inventory: &mut Inventory) -> Result<Set, String> {
-        let sets = inventory.sets(|_| Some("west"), time(0))?;
+        let sets = inventory.build_sets(|_| Some("west"), time(0))?;
         Ok(Arc::clone(&sets.services["catalog"]))
     }
 
@@ -288,7 +289,7 @@ mod tests {
     fn pod_keeps_its_zone_until_node_lookup_completes() {
         let mut inventory = Inventory::new(["a".to_owned()]);
         inventory.apply("a", Update::Listed(vec![summary("a", "x", 0)]));
-        let waiting = inventory.sets(|_| None, time(0)).unwrap();
+        let waiting = inventory.build_sets(|_| None, time(0)).unwrap();
         assert!(waiting.services["catalog"][0].instance.keep_attributes);
         assert!(!catalog(&mut inventory).unwrap()[0].instance.keep_attributes);
     }

@@ -99,13 +99,13 @@ impl PodSummary {
             .any(|owner| owner.kind == "Job");
         let (running, warnings) = match Settings::from_pod(pod) {
             _ if health::has_terminated(pod) => (None, Vec::new()),
-            _ if is_job => (None, vec![owned_by_job()]),
+            _ if is_job => (None, vec![job_pod_warning()]),
             Ok(settings) => (
                 RunningPod::from_pod(pod, &reference, settings),
                 spec_warnings(pod),
             ),
             Err(warning) => (
-                Settings::unknown(pod)
+                Settings::service_only(pod)
                     .and_then(|settings| RunningPod::from_pod(pod, &reference, settings)),
                 vec![warning],
             ),
@@ -285,7 +285,7 @@ fn workload(pod: &Pod) -> Option<String> {
     (is_valid && settings::is_name(&kind)).then(|| format!("{kind}/{name}"))
 }
 
-fn owned_by_job() -> Warning {
+fn job_pod_warning() -> Warning {
     Warning {
         reason: "OwnedByJob",
         message: "Not registered: Job Pods do not serve traffic. Remove the trimtab/service label"

@@ -1,7 +1,8 @@
 //! A TCP readiness probe that passes once the registry has accepted this controller.
 //!
-//! Waiting for the registry halts an upgrade that has the wrong source name or certificate. The
-//! port then stays open, so that a registry outage can't block a node drain.
+//! A controller with the wrong source name or certificate never becomes ready, which stops a
+//! rolling update from replacing the working controllers. Once open, the port stays open, so that a
+//! registry outage can't block a node drain.
 
 use std::future::pending;
 use std::io;

@@ -36,6 +36,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 pub(crate) struct Registry {
     replicas: Replicas,
     credentials: Option<Credentials>,
+    /// The first message on every stream, which identifies this controller.
     open: SyncOpen,
     route_cache: RouteCache,
     /// Notified when the leader accepts a stream.
@@ -50,12 +51,17 @@ struct Stream {
     /// The gRPC stream. Its queue is unbounded, but the session limits in-flight requests.
     sync: SyncStream,
     /// The first response, buffered by `Stream::open` until the session handles it.
-    first: Option<Response>,
+    first_response: Option<Response>,
 }
 
-/// API server writes triggered by the current stream's responses, keyed by service.
-struct Writes {
+/// Channels that pass work to the `apiserver::writes` tasks.
+///
+/// Each channel holds a map from service name to the writes required by the registry's latest
+/// response for that service.
+struct WriteSenders {
+    /// Readiness gates to open, for Pods that the registry has committed as ready.
     gates: watch::Sender<DesiredWrites>,
+    /// Warning Events to record, for Pods that the registry has rejected.
     rejections: watch::Sender<DesiredWrites>,
 }
 
@@ -97,8 +103,8 @@ impl Registry {
         gates: watch::Sender<DesiredWrites>,
         rejections: watch::Sender<DesiredWrites>,
     ) {
-        let writes = Writes { gates, rejections };
-        let mut logged: Option<Instant> = None;
+        let writes = WriteSenders { gates, rejections };
+        let mut last_warned_at: Option<Instant> = None;
         loop {
             let started = Instant::now();
             let attempt = |channel| Stream::open(channel, self.open.clone(), sets.clone());
@@ -107,18 +113,18 @@ impl Registry {
                 .open("Sync", Retry::ReadOnly, RESPONSE_TIMEOUT, attempt);
             match opening.await {
                 Ok((stream, connection)) => {
-                    logged = None;
+                    last_warned_at = None;
                     self.accepted.notify_one();
 
-                    let reason = self.exchange(stream, &mut sets, &writes).await;
+                    let reason = self.drive_stream(stream, &mut sets, &writes).await;
                     tracing::warn!("disconnected from the registry: {reason}");
                     self.is_active.send_replace(false);
                     writes.clear();
                     self.replicas.fail_over(connection);
                 }
                 Err(error) => {
-                    if logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
-                        logged = Some(Instant::now());
+                    if last_warned_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+                        last_warned_at = Some(Instant::now());
                         tracing::warn!("failed to connect to the registry, retrying: {error}");
                     }
                     if matches!(error, trimtab_client::Error::PermissionDenied(_)) {
@@ -132,13 +138,13 @@ impl Registry {
     }
 
     /// Drives the stream until it ends, and returns the reason.
-    async fn exchange(
+    async fn drive_stream(
         &mut self,
         mut stream: Stream,
         sets: &mut watch::Receiver<Sets>,
-        writes: &Writes,
+        writes: &WriteSenders,
     ) -> String {
-        let mut response = stream.first.take();
+        let mut response = stream.first_response.take();
         let mut last_response_at = Instant::now();
         loop {
             let now = Instant::now();
@@ -157,7 +163,10 @@ impl Registry {
 
             {
                 let sets = sets.borrow_and_update();
-                for request in stream.session.requests(&sets, &self.route_cache, now) {
+                for request in stream
+                    .session
+                    .take_due_requests(&sets, &self.route_cache, now)
+                {
                     stream.sync.send(request);
                 }
                 writes.retain_services(&sets);
@@ -192,19 +201,20 @@ impl Stream {
     ) -> Result<tonic::Response<Self>, Status> {
         let mut session = Session::default();
         // A new session starts on standby, so this only produces a heartbeat.
-        let requests = session.requests(&sets.borrow(), &RouteCache::default(), Instant::now());
+        let requests =
+            session.take_due_requests(&sets.borrow(), &RouteCache::default(), Instant::now());
 
         let mut sync = SyncStream::open(channel, open, requests).await?;
-        let first = sync.next().await?;
+        let first_response = sync.next().await?;
         Ok(tonic::Response::new(Self {
             session,
             sync,
-            first,
+            first_response,
         }))
     }
 }
 
-impl Writes {
+impl WriteSenders {
     fn apply(&self, outcome: Outcome) {
         match outcome {
             Outcome::Nothing => {}

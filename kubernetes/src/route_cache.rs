@@ -18,13 +18,13 @@ pub(crate) struct RouteCache {
     current: HashMap<String, CachedRoute>,
     /// Unreported routes from earlier clusters. They're kept separately so that they aren't
     /// overwritten by a route that the new cluster guessed or restored from a backup.
-    lost: HashMap<String, CachedRoute>,
+    unreported_routes: HashMap<String, CachedRoute>,
 }
 
 #[derive(Debug)]
 struct CachedRoute {
     message: KnownService,
-    received: Instant,
+    received_at: Instant,
 }
 
 impl RouteCache {
@@ -32,32 +32,37 @@ impl RouteCache {
     /// reporting.
     pub(crate) fn set_cluster(&mut self, cluster: u64, now: Instant) {
         if !self.is_reporting(now) {
-            self.lost.clear();
+            self.unreported_routes.clear();
         }
         if self.cluster.is_none_or(|(current, _)| current != cluster) {
-            self.lost.extend(self.current.drain());
+            self.unreported_routes.extend(self.current.drain());
             self.cluster = Some((cluster, now));
         }
     }
 
-    pub(crate) fn store(&mut self, message: KnownService, received: Instant) {
+    pub(crate) fn store(&mut self, message: KnownService, received_at: Instant) {
         let Some(route) = &message.route else { return };
         let service = route.service.clone();
         tracing::debug!(%service, revision = route.revision, "stored the route");
-        self.set_cluster(route.cluster_id, received);
-        self.current
-            .insert(service, CachedRoute { message, received });
+        self.set_cluster(route.cluster_id, received_at);
+        self.current.insert(
+            service,
+            CachedRoute {
+                message,
+                received_at,
+            },
+        );
     }
 
     /// Returns the service's route from a lost cluster, if it still needs to be reported.
-    pub(crate) fn report(&self, service: &str, now: Instant) -> Option<KnownService> {
+    pub(crate) fn route_to_report(&self, service: &str, now: Instant) -> Option<KnownService> {
         if !self.is_reporting(now) {
             return None;
         }
 
-        let stored = self.lost.get(service)?;
-        let mut message = stored.message.clone();
-        message.route.as_mut()?.age = (now - stored.received).try_into().ok();
+        let cached = self.unreported_routes.get(service)?;
+        let mut message = cached.message.clone();
+        message.route.as_mut()?.age = (now - cached.received_at).try_into().ok();
         Some(message)
     }
 
@@ -65,8 +70,8 @@ impl RouteCache {
     ///
     /// The route stays cached until the cluster sends its own, in case it loses its data again.
     pub(crate) fn mark_reported(&mut self, service: &str) {
-        if let Some((service, stored)) = self.lost.remove_entry(service) {
-            self.current.entry(service).or_insert(stored);
+        if let Some((service, cached)) = self.unreported_routes.remove_entry(service) {
+            self.current.entry(service).or_insert(cached);
         }
     }
 
@@ -97,7 +102,7 @@ pub(crate) mod tests {
     /// Returns the cluster ID and revision of the route reported to `cluster`.
     fn report_to(cache: &mut RouteCache, cluster: u64, now: Instant) -> Option<(u64, u64)> {
         cache.set_cluster(cluster, now);
-        let route = cache.report("catalog", now)?.route?;
+        let route = cache.route_to_report("catalog", now)?.route?;
         Some((route.cluster_id, route.revision))
     }
 
@@ -109,7 +114,11 @@ pub(crate) mod tests {
         assert_eq!(report_to(&mut cache, 1, now), None);
         let later = now + Duration::from_secs(900);
         cache.set_cluster(2, later);
-        let route = cache.report("catalog", later).unwrap().route.unwrap();
+        let route = cache
+            .route_to_report("catalog", later)
+            .unwrap()
+            .route
+            .unwrap();
         assert_eq!((route.revision, route.age.unwrap().seconds), (7, 900));
     }
 
@@ -138,7 +147,7 @@ pub(crate) mod tests {
         let (mut cache, now) = (RouteCache::default(), Instant::now());
         cache.store(known_service(1, 7), now);
         cache.set_cluster(2, now);
-        assert_eq!(cache.report("catalog", now + REPORT_WINDOW), None);
+        assert_eq!(cache.route_to_report("catalog", now + REPORT_WINDOW), None);
         assert_eq!(report_to(&mut cache, 3, now + REPORT_WINDOW), None);
     }
 }

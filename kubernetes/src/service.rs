@@ -49,7 +49,7 @@ impl Service {
     /// bypass. The Pod must be in the Service's namespace.
     pub(crate) fn reaches(&self, pod: &RunningPod) -> bool {
         let Spec { selector, ports } = &self.spec;
-        let is_registered = |port: &ServicePort| match &port.target_port {
+        let targets_registered_port = |port: &ServicePort| match &port.target_port {
             Some(IntOrString::String(name)) => pod.port_name.as_ref() == Some(name),
             Some(IntOrString::Int(number)) => *number == i32::from(pod.port),
             None => port.port == i32::from(pod.port),
@@ -59,8 +59,8 @@ impl Service {
                 .iter()
                 .all(|(key, value)| pod.labels.get(key) == Some(value));
         let annotation = self.metadata.annotations.get(ALLOW_BYPASS);
-        let is_intended = annotation.is_some_and(|value| value == "true");
+        let allows_bypass = annotation.is_some_and(|value| value == "true");
 
-        selects_pod && ports.iter().any(is_registered) && !is_intended
+        selects_pod && ports.iter().any(targets_registered_port) && !allows_bypass
     }
 }

@@ -31,6 +31,7 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// behind a long queue.
 const IN_FLIGHT_MAX: usize = 8;
 
+/// Maximum length of an error message in a heartbeat.
 const PROBLEM_BYTES_MAX: usize = 512;
 
 /// The state of one stream.
@@ -43,6 +44,7 @@ pub(crate) struct Session {
     heartbeat: Option<(SyncHeartbeat, Instant)>,
     /// The last set sent for each service since the stream became active.
     sets: HashMap<String, Sent<Set>>,
+    /// The last list of service names sent since the stream became active.
     services: Option<Sent<Vec<String>>>,
 }
 
@@ -82,14 +84,14 @@ pub(crate) enum Outcome {
 pub(crate) struct UnexpectedResponse;
 
 impl Session {
-    /// Returns when [`Session::requests`] will next produce a heartbeat.
+    /// Returns when [`Session::take_due_requests`] will next produce a heartbeat.
     pub(crate) fn heartbeat_due(&self) -> Option<Instant> {
         let (_, sent) = self.heartbeat.as_ref()?;
         Some(*sent + HEARTBEAT_INTERVAL)
     }
 
     /// Returns the requests that are due and marks them as sent.
-    pub(crate) fn requests(
+    pub(crate) fn take_due_requests(
         &mut self,
         sets: &Sets,
         route_cache: &RouteCache,
@@ -190,7 +192,7 @@ impl Session {
         Request::Instances(ServiceInstances {
             service: service.to_owned(),
             instances: set.iter().map(|member| member.instance.clone()).collect(),
-            known: route_cache.report(service, now),
+            known: route_cache.route_to_report(service, now),
         })
     }
 

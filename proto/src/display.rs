@@ -8,7 +8,7 @@ macro_rules! display {
     ($($enumeration:ident),*) => {$(
         impl fmt::Display for v1::$enumeration {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.pad(&name(self.as_str_name(), Self::Unspecified.as_str_name()))
+                f.pad(&to_kebab_case(self.as_str_name(), Self::Unspecified.as_str_name()))
             }
         }
     )*};
@@ -18,7 +18,7 @@ display!(ChangeKind, GroupState, InstanceStatus, ReplicaRole);
 
 /// Converts a protobuf enum value's name to kebab case, dropping the prefix it shares with
 /// `unspecified`, the name of the zero value.
-fn name(value: &str, unspecified: &str) -> String {
+fn to_kebab_case(value: &str, unspecified: &str) -> String {
     if value == unspecified {
         return "unknown".to_owned();
     }

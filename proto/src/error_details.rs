@@ -98,7 +98,7 @@ impl ErrorDetails {
                 .into_iter()
                 .find(|reason| reason.name() == info.reason),
             field: info.metadata.remove(FIELD),
-            actions: actions(status),
+            actions: decode_actions(status),
             overrides: overrides.split_terminator(',').map(str::to_owned).collect(),
         }
     }
@@ -133,7 +133,7 @@ impl ErrorDetails {
     }
 }
 
-fn actions(status: &Status) -> Vec<Action> {
+fn decode_actions(status: &Status) -> Vec<Action> {
     pb::Status::decode(status.details())
         .unwrap_or_default()
         .details

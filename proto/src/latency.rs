@@ -66,22 +66,22 @@ impl Latencies {
 
     /// Returns the counts to report, without trailing zeros.
     pub fn to_counts(&self) -> Vec<u32> {
-        let used = self.0.iter().rposition(|count| *count > 0);
-        self.0[..used.map_or(0, |last| last + 1)].to_vec()
+        let last_nonzero = self.0.iter().rposition(|count| *count > 0);
+        self.0[..last_nonzero.map_or(0, |last| last + 1)].to_vec()
     }
 
     /// Records one request's latency.
     #[inline]
-    pub fn count(&mut self, latency: Duration) {
+    pub fn record(&mut self, latency: Duration) {
         let count = &mut self.0[bucket(latency)];
         *count = count.saturating_add(1);
     }
 
     /// Merges another histogram into this one.
     #[inline]
-    pub fn add(&mut self, other: &Self) {
-        for (count, more) in self.0.iter_mut().zip(&other.0) {
-            *count = count.saturating_add(*more);
+    pub fn merge(&mut self, other: &Self) {
+        for (count, other_count) in self.0.iter_mut().zip(&other.0) {
+            *count = count.saturating_add(*other_count);
         }
     }
 
@@ -92,37 +92,37 @@ impl Latencies {
     }
 
     /// Returns the number of requests in `latency`'s bucket and all slower buckets.
-    pub fn requests_from(&self, latency: Duration) -> u64 {
+    pub fn requests_at_or_above(&self, latency: Duration) -> u64 {
         self.0[bucket(latency)..]
             .iter()
             .map(|count| u64::from(*count))
             .sum()
     }
 
-    /// Estimates the latency at quantile `share` (0 to 1), or returns `None` if the histogram is
+    /// Estimates the latency at `quantile` (0 to 1), or returns `None` if the histogram is
     /// empty.
     ///
     /// The result is interpolated within its bucket. The unbounded last bucket yields its lower
     /// bound.
-    pub fn quantile(&self, share: f64) -> Option<Duration> {
+    pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let requests = self.requests();
         if requests == 0 {
             return None;
         }
 
-        let rank = share.clamp(0.0, 1.0) * requests as f64;
-        let mut below = 0.0;
+        let rank = quantile.clamp(0.0, 1.0) * requests as f64;
+        let mut requests_below = 0.0;
         for (index, count) in self.0.iter().enumerate() {
             let count = f64::from(*count);
             let Some(end) = BOUNDS_US.get(index) else {
                 break;
             };
-            if count > 0.0 && below + count >= rank {
+            if count > 0.0 && requests_below + count >= rank {
                 let start = index.checked_sub(1).map_or(0, |before| BOUNDS_US[before]);
-                let within = (rank - below) / count * (end - start) as f64;
-                return Some(Duration::from_micros(start + within as u64));
+                let offset_us = (rank - requests_below) / count * (end - start) as f64;
+                return Some(Duration::from_micros(start + offset_us as u64));
             }
-            below += count;
+            requests_below += count;
         }
         BOUNDS_US.last().copied().map(Duration::from_micros)
     }
@@ -155,11 +155,14 @@ mod tests {
     fn quantile_error_is_below_25_percent() {
         let mut latencies = Latencies::default();
         let truth: Vec<Duration> = (1..=1_000).map(ms).collect();
-        truth.iter().for_each(|latency| latencies.count(*latency));
-        for share in [0.01, 0.5, 0.9, 0.99, 1.0] {
-            let exact = truth[((share * 1_000.0) as usize).max(1) - 1].as_secs_f64();
-            let read = latencies.quantile(share).unwrap().as_secs_f64();
-            assert!((read / exact - 1.0).abs() < 0.25, "{share}: {read} {exact}");
+        truth.iter().for_each(|latency| latencies.record(*latency));
+        for quantile in [0.01, 0.5, 0.9, 0.99, 1.0] {
+            let exact = truth[((quantile * 1_000.0) as usize).max(1) - 1].as_secs_f64();
+            let read = latencies.quantile(quantile).unwrap().as_secs_f64();
+            assert!(
+                (read / exact - 1.0).abs() < 0.25,
+                "{quantile}: {read} {exact}"
+            );
         }
     }
 
@@ -167,7 +170,7 @@ mod tests {
     fn quantile_handles_empty_histogram_and_overflow_bucket() {
         assert_eq!(Latencies::default().quantile(0.5), None);
         let mut slow = Latencies::default();
-        slow.count(ms(60_000));
+        slow.record(ms(60_000));
         let last = Duration::from_micros(BOUNDS_US[BUCKETS - 2]);
         assert_eq!(slow.quantile(0.5), Some(last));
         assert_eq!(slow.quantile(f64::NAN), Some(last));
@@ -177,16 +180,16 @@ mod tests {
     fn counts_round_trip_without_trailing_zeros() {
         let mut latencies = Latencies::default();
         assert!(latencies.to_counts().is_empty());
-        latencies.count(Duration::from_micros(130));
+        latencies.record(Duration::from_micros(130));
         assert_eq!(latencies.to_counts(), [0, 0, 1]);
         let read = Latencies::from_counts(&[0, 0, 1]).unwrap();
         assert_eq!(read, latencies);
-        latencies.add(&read);
+        latencies.merge(&read);
         assert_eq!(latencies.requests(), 2);
         let counts = vec![u32::MAX; BUCKETS];
-        latencies.add(&Latencies::from_counts(&counts).unwrap());
+        latencies.merge(&Latencies::from_counts(&counts).unwrap());
         assert_eq!(latencies.to_counts(), counts);
-        let more = vec![0; BUCKETS + 1];
-        assert_eq!(Latencies::from_counts(&more), Err(TooManyBuckets(63)));
+        let too_many = vec![0; BUCKETS + 1];
+        assert_eq!(Latencies::from_counts(&too_many), Err(TooManyBuckets(63)));
     }
 }

@@ -28,7 +28,7 @@ pub fn sort_by_urgency(services: &mut [DescribeResponse]) {
         .iter()
         .filter_map(|service| Some((service.service.clone(), service.likely_cause()?.to_owned())))
         .collect();
-    let with_symptoms: HashSet<&String> = causes.values().collect();
+    let causing_services: HashSet<&String> = causes.values().collect();
 
     services.sort_by_cached_key(|service| {
         // Follow the chain of likely causes to the root cause, which is `depth` hops away.
@@ -49,7 +49,7 @@ pub fn sort_by_urgency(services: &mut [DescribeResponse]) {
 
         (
             urgency,
-            !with_symptoms.contains(root),
+            !causing_services.contains(root),
             root.clone(),
             depth,
             service.service.clone(),

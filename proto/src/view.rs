@@ -16,7 +16,7 @@ use crate::v1::{SharedMetadata, View, ViewUpdate};
 
 /// Maximum expanded size of a view's shared metadata, in bytes. This keeps a small message from
 /// exhausting a caller's memory. A registry never sends more than a third of this limit.
-const COPIED_BYTES_MAX: usize = 64 << 20;
+const EXPANDED_BYTES_MAX: usize = 64 << 20;
 
 /// Encoding overhead per metadata pair, in addition to its key and value.
 const PAIR_OVERHEAD_BYTES: usize = 6;
@@ -42,7 +42,7 @@ enum Defect {
         revision: u64,
         sent_as: u64,
     },
-    #[error("metadata expands to more than {COPIED_BYTES_MAX} bytes")]
+    #[error("metadata expands to more than {EXPANDED_BYTES_MAX} bytes")]
     MetadataTooLarge,
     #[error("metadata refers to missing instance {index}")]
     MissingInstance { index: u32 },
@@ -104,7 +104,7 @@ pub fn decode(update: &ViewUpdate) -> Result<View, InvalidView> {
         }));
     }
 
-    copy_shared_metadata(&mut view).map_err(invalid)?;
+    expand_shared_metadata(&mut view).map_err(invalid)?;
     Ok(view)
 }
 
@@ -130,12 +130,12 @@ fn share_metadata(view: &mut View) {
     }
 }
 
-fn copy_shared_metadata(view: &mut View) -> Result<(), Defect> {
-    let mut copied_bytes = 0;
+fn expand_shared_metadata(view: &mut View) -> Result<(), Defect> {
+    let mut expanded_bytes = 0;
     for shared in take(&mut view.shared_metadata) {
         for index in shared.instance_indexes {
-            copied_bytes += shared.key.len() + shared.value.len() + PAIR_OVERHEAD_BYTES;
-            if copied_bytes > COPIED_BYTES_MAX {
+            expanded_bytes += shared.key.len() + shared.value.len() + PAIR_OVERHEAD_BYTES;
+            if expanded_bytes > EXPANDED_BYTES_MAX {
                 return Err(Defect::MetadataTooLarge);
             }
 

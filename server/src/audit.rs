@@ -27,7 +27,7 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::state::Registry;
 
 use self::line::Line;
-use self::requests::{AddOutcome, InstanceLineLimiter, RequestAggregator};
+use self::requests::{InstanceLineLimiter, RecordOutcome, RequestAggregator};
 use crate::tasks::TaskFailures;
 
 mod line;
@@ -42,10 +42,10 @@ const QUEUE_MAX: usize = 100_000;
 const BUFFER_BYTES_MAX: usize = 8 << 20;
 
 /// Buffer size that triggers a write. A single change can overshoot this by 2 MB.
-const WRITE_BYTES: usize = 1 << 20;
+const WRITE_THRESHOLD_BYTES: usize = 1 << 20;
 
 /// How often the writer retries a failed write and emits aggregated request counts.
-const INTERVAL: Duration = Duration::from_secs(1);
+const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long file I/O can take before it's reported as blocked. Also limits how long startup and
 /// shutdown wait for the writer.
@@ -71,7 +71,7 @@ struct Inner {
 struct Shared {
     path: PathBuf,
     /// Number of lines queued for the writer thread.
-    queued: AtomicUsize,
+    queued_lines: AtomicUsize,
     /// Number of lines dropped since the last line was written.
     dropped: AtomicU64,
     /// Number of lines dropped since startup.
@@ -126,7 +126,7 @@ impl Audit {
         let (queue, entries) = channel();
         let shared = Arc::new(Shared {
             path,
-            queued: AtomicUsize::new(0),
+            queued_lines: AtomicUsize::new(0),
             dropped: AtomicU64::new(0),
             dropped_total: AtomicU64::new(0),
             io_started_at: Mutex::default(),
@@ -155,10 +155,10 @@ impl Audit {
     /// Resumes logging after the latest change that the file contains for `cluster`.
     pub(crate) async fn continue_cluster(&self, cluster: u64) {
         let Some(inner) = &self.0 else { return };
-        let (sender, newest) = oneshot::channel();
+        let (sender, latest) = oneshot::channel();
         inner.send(Entry::Cluster(cluster, sender));
-        if let Ok(Ok(newest)) = timeout(BLOCKED_AFTER, newest).await {
-            *inner.queued_revision.lock() = newest;
+        if let Ok(Ok(latest)) = timeout(BLOCKED_AFTER, latest).await {
+            *inner.queued_revision.lock() = latest;
         }
     }
 
@@ -173,7 +173,7 @@ impl Audit {
     }
 
     /// Logs the changes in `events`, skipping any that were already queued.
-    pub(crate) fn applied(&self, registry: &Registry, events: &[Event]) {
+    pub(crate) fn log_applied(&self, registry: &Registry, events: &[Event]) {
         self.queue_new_changes(registry, || {
             let changes = events.iter().filter_map(|event| match event {
                 Event::RouteChanged(change) => Some(Entry::Route(Arc::clone(change))),
@@ -187,7 +187,7 @@ impl Audit {
 
     /// Logs the changes in a snapshot, skipping any that were already queued. Snapshots don't
     /// record instance changes.
-    pub(crate) fn restored(&self, registry: &Registry) {
+    pub(crate) fn log_restored(&self, registry: &Registry) {
         self.queue_new_changes(registry, || {
             let services = registry.services().flat_map(|service| {
                 let changes = service.history().chain(service.other_changes());
@@ -219,7 +219,7 @@ impl Audit {
     }
 
     /// Logs a request. A client's repeated requests are aggregated into one line per minute.
-    pub(crate) fn request(&self, request: impl FnOnce() -> ClientRequest) {
+    pub(crate) fn log_request(&self, request: impl FnOnce() -> ClientRequest) {
         if let Some(inner) = &self.0 {
             inner.send(Entry::Request(request()));
         }
@@ -250,15 +250,15 @@ impl Audit {
 impl Inner {
     fn send(&self, entry: Entry) {
         let lines = entry.lines();
-        let queued = &self.shared.queued;
+        let queued_lines = &self.shared.queued_lines;
         // Drop lines when the queue is full so that senders never block on the disk. Control
         // entries are exempt because their senders wait for a reply.
-        if lines > 0 && queued.load(Ordering::Relaxed) + lines > QUEUE_MAX {
+        if lines > 0 && queued_lines.load(Ordering::Relaxed) + lines > QUEUE_MAX {
             self.shared.drop_lines(lines);
             return;
         }
 
-        queued.fetch_add(lines, Ordering::Relaxed);
+        queued_lines.fetch_add(lines, Ordering::Relaxed);
         // Sending only fails once the writer has stopped, at process exit.
         let _ = self.queue.send(entry);
     }
@@ -297,20 +297,20 @@ impl Writer {
     /// Writes entries until every [`Audit`] handle has been dropped.
     fn run(&mut self, entries: &Receiver<Entry>) {
         loop {
-            let next = entries.recv_timeout(INTERVAL);
+            let next = entries.recv_timeout(WAKE_INTERVAL);
             let is_closed = matches!(next, Err(RecvTimeoutError::Disconnected));
             let now = Instant::now();
 
             for entry in next.into_iter().chain(entries.try_iter()) {
                 let lines = entry.lines();
-                self.add(entry, now);
-                self.shared.queued.fetch_sub(lines, Ordering::Relaxed);
-                if self.buffer.len() >= WRITE_BYTES {
+                self.handle_entry(entry, now);
+                self.shared.queued_lines.fetch_sub(lines, Ordering::Relaxed);
+                if self.buffer.len() >= WRITE_THRESHOLD_BYTES {
                     break;
                 }
             }
 
-            for (request, count) in self.requests.due(now) {
+            for (request, count) in self.requests.take_due(now) {
                 self.push(Line::request(&request, count));
             }
 
@@ -321,13 +321,15 @@ impl Writer {
         }
     }
 
-    fn add(&mut self, entry: Entry, now: Instant) {
+    fn handle_entry(&mut self, entry: Entry, now: Instant) {
         match entry {
             Entry::Cluster(cluster, reply) => {
                 self.cluster = cluster;
-                let newest = self.shared.with_file(|path| newest_revision(path, cluster));
+                let latest = self
+                    .shared
+                    .with_file(|path| read_latest_revision(path, cluster));
                 // The receiver is gone if startup timed out waiting for this reply.
-                let _ = reply.send(newest);
+                let _ = reply.send(latest);
             }
             Entry::Flush(done) => {
                 self.write(now);
@@ -338,17 +340,17 @@ impl Writer {
             Entry::Instances(change) => {
                 for instance in &change.instances {
                     let identity = instance.registered_by();
-                    if self.instance_lines.allows(identity.as_str(), now) {
+                    if self.instance_lines.try_acquire(identity.as_str(), now) {
                         self.push(Line::instance(&change, instance, self.cluster))
                     } else {
                         self.shared.drop_lines(1)
                     }
                 }
             }
-            Entry::Request(request) => match self.requests.add(&request, now) {
-                AddOutcome::NeedsLine => self.push(Line::request(&request, 1)),
-                AddOutcome::Aggregated => {}
-                AddOutcome::Dropped => self.shared.drop_lines(1),
+            Entry::Request(request) => match self.requests.record(&request, now) {
+                RecordOutcome::NeedsLine => self.push(Line::request(&request, 1)),
+                RecordOutcome::Aggregated => {}
+                RecordOutcome::Dropped => self.shared.drop_lines(1),
             },
         }
     }
@@ -366,7 +368,7 @@ impl Writer {
     }
 
     fn write(&mut self, now: Instant) {
-        let is_recent = |failed_at| now.duration_since(failed_at) < INTERVAL;
+        let is_recent = |failed_at| now.duration_since(failed_at) < WAKE_INTERVAL;
         if self.buffer.is_empty() || self.failed_at.is_some_and(is_recent) {
             return;
         }
@@ -421,7 +423,7 @@ fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Scans the file's tail for the latest revision logged for `cluster`.
-fn newest_revision(path: &Path, cluster: u64) -> Option<Revision> {
+fn read_latest_revision(path: &Path, cluster: u64) -> Option<Revision> {
     #[derive(Deserialize)]
     struct ChangeLine {
         cluster: String,
@@ -438,6 +440,6 @@ fn newest_revision(path: &Path, cluster: u64) -> Option<Revision> {
 
     let lines = tail.split(|byte| *byte == b'\n').rev();
     let mut changes = lines.filter_map(|line| serde_json::from_slice::<ChangeLine>(line).ok());
-    let newest = changes.find(|line| line.cluster == format!("{cluster:016x}"))?;
-    Some(Revision(newest.revision))
+    let latest = changes.find(|line| line.cluster == format!("{cluster:016x}"))?;
+    Some(Revision(latest.revision))
 }

@@ -148,17 +148,17 @@ impl Callers {
         tls: Option<&TlsSettings>,
         data_dir: PathBuf,
     ) {
-        tasks.restarting(
+        tasks.spawn_restarting(
             "views",
             &self.views,
             |views| async move { views.run().await },
         );
 
         let settles_at = self.cluster.settles_at;
-        tasks.restarting("lost-callers", &self.poller, move |poller| {
+        tasks.spawn_restarting("lost-callers", &self.poller, move |poller| {
             poller.run(settles_at)
         });
-        tasks.self_stopping(
+        tasks.spawn_self_stopping(
             "callers-file",
             callers_file::persist_loop(Arc::clone(self), data_dir),
         );
@@ -169,7 +169,7 @@ impl Callers {
         let health = self.cluster.raft.health();
         let revoked = tls.map(|tls| tls.credentials.revoked());
         let stop = self.cluster.stop.clone();
-        tasks.self_stopping(
+        tasks.spawn_self_stopping(
             "watch-streams",
             Arc::clone(&self.server_state).run(health, revoked, stop, on_change),
         );

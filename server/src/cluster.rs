@@ -103,11 +103,11 @@ impl Cluster {
             saves: Arc::new(Semaphore::new(save_snapshot::SAVES_MAX)),
         });
 
-        tasks.restarting("heartbeats", &cluster.peers, Peers::send_heartbeats);
-        tasks.restarting("health", &cluster.raft, Handle::check_health);
-        tasks.restarting("removal-check", &cluster, removed_member::watch_for_removal);
-        tasks.restarting("stop-at-removal", &cluster, Cluster::stop_when_removed);
-        tasks.restarting("outcome-check", &cluster, outcomes::compare);
+        tasks.spawn_restarting("heartbeats", &cluster.peers, Peers::send_heartbeats);
+        tasks.spawn_restarting("health", &cluster.raft, Handle::check_health);
+        tasks.spawn_restarting("removal-check", &cluster, removed_member::watch_for_removal);
+        tasks.spawn_restarting("stop-at-removal", &cluster, Cluster::stop_when_removed);
+        tasks.spawn_restarting("outcome-check", &cluster, outcomes::compare);
 
         cluster
     }

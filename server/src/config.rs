@@ -44,7 +44,7 @@ pub const REPLICAS_MAX: usize = VOTERS_MAX;
 
 const DEFAULT_SNAPSHOT_COUNT: u64 = 10_000;
 /// Valid range for `--memory-limit`. Anything larger was probably given in bytes.
-const MEMORY_MIB: RangeInclusive<usize> = 64..=1 << 20;
+const MEMORY_LIMIT_RANGE_MIB: RangeInclusive<usize> = 64..=1 << 20;
 /// Maximum `--election-timeout`. A partitioned leader can keep acknowledging keepalives for this
 /// long after its successor is elected, so a timeout close to the lease TTL would let leases
 /// expire.
@@ -422,7 +422,7 @@ fn memory_limit_bytes(mib: Option<usize>) -> Result<Option<usize>, ConfigError> 
     let Some(mib) = mib else {
         return Ok(None);
     };
-    if !MEMORY_MIB.contains(&mib) {
+    if !MEMORY_LIMIT_RANGE_MIB.contains(&mib) {
         let rule = "must be 64 to 1048576; the unit is MiB";
         return Err(invalid("--memory-limit", mib.to_string(), rule));
     }

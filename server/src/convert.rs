@@ -15,11 +15,14 @@ mod source;
 pub(crate) use duration::duration;
 pub(crate) use frame::{FRAME_HEADER_BYTES, frame, frame_with};
 pub(crate) use instance::{
-    instance, lease_key, lease_ref, new_service, register, set_status, status,
+    instance, lease_ref, parse_lease_key, parse_new_service, parse_register, parse_set_status,
+    status,
 };
-pub(crate) use rollout::{rollout_plan, rollout_state, start_rollout, update_rollout};
+pub(crate) use rollout::{parse_start_rollout, parse_update_rollout, rollout_plan, rollout_state};
 pub(crate) use route::{
-    adjust, change, cluster_change, drained, forget, group_state, known_route, rollback, route,
-    shift, teardown, timestamp,
+    change, cluster_change, drained, group_state, known_route, parse_adjust, parse_forget,
+    parse_rollback, parse_shift, parse_teardown, route, timestamp,
 };
-pub(crate) use source::{allow_source, origin, remove_source, reported_service, synced_instance};
+pub(crate) use source::{
+    origin, parse_allow_source, parse_remove_source, parse_reported_service, parse_synced_instance,
+};

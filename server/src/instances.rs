@@ -69,8 +69,8 @@ impl Instances {
         // Both tasks are essential: dead instances would linger without the lessor, and live ones
         // would expire without the forwarder.
         let lessor = || Arc::clone(&self.lessor);
-        tasks.essential("lessor", lessor().run(cluster.raft.clone()));
-        tasks.essential(
+        tasks.spawn_essential("lessor", lessor().run(cluster.raft.clone()));
+        tasks.spawn_essential(
             "keepalive-forwarder",
             forwarder.run(lessor(), cluster.raft.clone(), cluster.peers.clone()),
         );
@@ -79,14 +79,14 @@ impl Instances {
             Arc::clone(&self.keepalives),
             Arc::clone(&callers.ack_collector),
         );
-        tasks.restarting("teardowns", &state, |(keepalives, acks)| {
+        tasks.spawn_restarting("teardowns", &state, |(keepalives, acks)| {
             retirement::end_drains(keepalives, acks)
         });
 
-        tasks.restarting("drain-expiry", cluster, drain_expiry::run);
+        tasks.spawn_restarting("drain-expiry", cluster, drain_expiry::run);
 
         let state = (Arc::clone(self), Arc::clone(cluster));
-        tasks.restarting("broken-links", &state, |(instances, cluster)| async move {
+        tasks.spawn_restarting("broken-links", &state, |(instances, cluster)| async move {
             let run = |term| broken_links::run(Arc::clone(&instances), Arc::clone(&cluster), term);
             cluster.raft.run_while_leader(run).await;
         });

@@ -97,10 +97,10 @@ impl Monitor {
             net: Arc::clone(net),
         });
 
-        tasks.restarting("monitor", &monitor, Monitor::monitor_services);
-        tasks.restarting("load-history", &monitor, Monitor::record_load);
-        tasks.restarting("certificate-log", &monitor, Monitor::log_certificate_alarms);
-        tasks.restarting("webhook", &monitor, |monitor| async move {
+        tasks.spawn_restarting("monitor", &monitor, Monitor::monitor_services);
+        tasks.spawn_restarting("load-history", &monitor, Monitor::record_load);
+        tasks.spawn_restarting("certificate-log", &monitor, Monitor::log_certificate_alarms);
+        tasks.spawn_restarting("webhook", &monitor, |monitor| async move {
             monitor
                 .cluster
                 .raft

@@ -77,16 +77,16 @@ impl Net {
             audit: acceptor.audit,
         });
 
-        tasks.restarting(
+        tasks.spawn_restarting(
             "old-connections",
             &net,
             maintenance::close_expired_connections,
         );
         let state = (peers.clone(), Arc::clone(&net.limit));
-        tasks.restarting("reserved-connections", &state, |(peers, limit)| {
+        tasks.spawn_restarting("reserved-connections", &state, |(peers, limit)| {
             maintenance::reserve_for_replicas(peers, limit)
         });
-        tasks.restarting(
+        tasks.spawn_restarting(
             "memory",
             &net.admission,
             admission::memory_overload::watch_memory,

@@ -301,7 +301,7 @@ impl Node {
     pub async fn shutdown(self) {
         info!("stopping");
         let fatal = self.failure();
-        self.components.callers.poller.stopping();
+        self.components.callers.poller.record_shutdown();
         let losses = self.components.callers.poller.losses_to_persist();
 
         self.components.cluster.stop.cancel();
@@ -395,7 +395,7 @@ fn watch_for_other_clusters(
 ) -> CancellationToken {
     let must_rejoin = CancellationToken::new();
     let state = (Arc::clone(cluster), markers, must_rejoin.clone());
-    tasks.restarting(
+    tasks.spawn_restarting(
         "second-registry",
         &state,
         |(cluster, markers, must_rejoin)| {
@@ -412,7 +412,7 @@ fn watch_for_other_clusters(
         .cloned()
         .collect();
     let state = (Arc::clone(cluster), addresses);
-    tasks.restarting("configured-peers", &state, |(cluster, addresses)| {
+    tasks.spawn_restarting("configured-peers", &state, |(cluster, addresses)| {
         configured_peers::check(cluster, addresses)
     });
 

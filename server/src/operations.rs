@@ -75,7 +75,7 @@ impl Operations {
             monitor: Arc::clone(monitor),
         });
 
-        tasks.restarting("rollouts", &operations, |operations| async move {
+        tasks.spawn_restarting("rollouts", &operations, |operations| async move {
             let run = |term| rollout_loop::run(Arc::clone(&operations), term);
             operations.cluster.raft.run_while_leader(run).await;
         });

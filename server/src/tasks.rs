@@ -64,7 +64,7 @@ impl Supervisor {
 
     /// Runs `start(state)` until it completes or the replica shuts down, restarting it with backoff
     /// if it panics.
-    pub(crate) fn restarting<S, F>(
+    pub(crate) fn spawn_restarting<S, F>(
         &self,
         name: &'static str,
         state: &S,
@@ -74,22 +74,22 @@ impl Supervisor {
         F: Future<Output = ()> + Send + 'static,
     {
         let state = state.clone();
-        self.spawn_restarting(name, Box::new(move || start(state.clone()).boxed()));
+        self.spawn_restarting_boxed(name, Box::new(move || start(state.clone()).boxed()));
     }
 
     /// Runs a task until it completes or the replica shuts down. A panic stops the replica.
-    pub(crate) fn essential(
+    pub(crate) fn spawn_essential(
         &self,
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
         let task = self.closing.clone().run_until_cancelled_owned(task);
-        self.self_stopping(name, task.map(drop));
+        self.spawn_self_stopping(name, task.map(drop));
     }
 
     /// Runs a task that handles its own shutdown, such as a server that drains in-flight requests.
     /// A panic stops the replica, because such tasks own a port or file.
-    pub(crate) fn self_stopping(
+    pub(crate) fn spawn_self_stopping(
         &self,
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
@@ -127,13 +127,13 @@ impl Supervisor {
         self.tasks.wait().await;
     }
 
-    fn spawn_restarting(
+    fn spawn_restarting_boxed(
         &self,
         name: &'static str,
         mut start: Box<dyn FnMut() -> BoxFuture<'static, ()> + Send>,
     ) {
         let failures = Arc::clone(&self.failures);
-        self.essential(name, async move {
+        self.spawn_essential(name, async move {
             let mut backoff = Backoff::new(RESTART_BACKOFF_MIN, RESTART_BACKOFF_MAX);
             let mut started = Instant::now();
             while let Err(panic) = AssertUnwindSafe(start()).catch_unwind().await {
@@ -151,7 +151,7 @@ impl Supervisor {
 }
 
 impl TaskFailures {
-    /// Like [`Supervisor::restarting`], but for blocking work on the current thread.
+    /// Like [`Supervisor::spawn_restarting`], but for blocking work on the current thread.
     pub(crate) fn restart_on_panic(&self, name: &'static str, mut work: impl FnMut()) {
         let mut backoff = Backoff::new(RESTART_BACKOFF_MIN, RESTART_BACKOFF_MAX);
         while let Err(panic) = catch_unwind(AssertUnwindSafe(&mut work)) {
@@ -231,7 +231,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn child_panic_restarts_the_task_with_backoff_and_is_reported() {
         let (supervisor, (sender, mut starts)) = (supervisor(), mpsc::unbounded_channel());
-        supervisor.restarting("rollouts", &sender, |sender| async move {
+        supervisor.spawn_restarting("rollouts", &sender, |sender| async move {
             sender.send(Instant::now()).unwrap();
             propagate_panic::<()>(spawn(async { panic!("a bug") }).await);
         });
@@ -269,7 +269,7 @@ mod tests {
     #[tokio::test]
     async fn essential_task_panic_stops_the_replica() {
         let supervisor = supervisor();
-        supervisor.essential("lessor", async { panic!("a bug") });
+        supervisor.spawn_essential("lessor", async { panic!("a bug") });
         supervisor.wait().await;
         let reason = supervisor.failures.fatal().borrow().clone().unwrap();
         assert!(

@@ -28,7 +28,7 @@ fn report(latency_buckets: Vec<u32>, errors: u64) -> RequestKind {
 
 fn requests(count: usize, took: Duration) -> Vec<u32> {
     let mut latencies = Latencies::default();
-    (0..count).for_each(|_| latencies.count(took));
+    (0..count).for_each(|_| latencies.record(took));
     latencies.to_counts()
 }
 

@@ -39,7 +39,7 @@ fn of_type(media_type: &str, body: &[u8]) -> Features {
 
 fn compare(control: &Features, canary: &Features) -> Comparison {
     let mut sampler = Sampler::default();
-    sampler.wants(KIND, false, Instant::now(), 0.0);
+    sampler.should_sample(KIND, false, Instant::now(), 0.0);
     for _ in 0..5 {
         assert_eq!(sampler.compare(KIND, false, control), None);
     }

@@ -376,7 +376,7 @@ impl Host {
             return self.respond_to_pending();
         }
         let before = self.replica().applied();
-        let worked = self.engine.round(inputs, ticks);
+        let worked = self.engine.run_round(inputs, ticks);
         if let Some(task) = self.engine.due_snapshot_task() {
             self.snapshot_task = Some(task.run());
         }

@@ -209,7 +209,7 @@ pub(crate) fn baseline() -> History {
             by_name: Vec::new(),
         });
         let (mut poll, services) = (Poll::default(), services.into());
-        poll.add(
+        poll.record(
             ReplicaId(1),
             Some(LoadResponse {
                 process_id: 1,
@@ -217,7 +217,7 @@ pub(crate) fn baseline() -> History {
                 ..LoadResponse::default()
             }),
         );
-        history.add(Timestamp::from_millis(at_ms), &poll);
+        history.record(Timestamp::from_millis(at_ms), &poll);
     }
     history
 }

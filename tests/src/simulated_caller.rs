@@ -303,7 +303,7 @@ impl Caller {
     pub fn acknowledge(&mut self, service: &str, revision: u64) {
         if let Some(called) = self.services.get(service) {
             self.subscriptions
-                .view_applied(service, called.user, revision, called.source);
+                .mark_view_applied(service, called.user, revision, called.source);
         }
         if let Some(protocol) = &mut self.protocol {
             let changed = protocol.on_subscriptions_changed(&self.subscriptions);

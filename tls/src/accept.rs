@@ -19,7 +19,7 @@ use crate::path::Usage;
 pub type ServerStream = Either<TlsStream<LimitedSocket>, TcpStream>;
 
 /// First byte of a TLS handshake.
-const HANDSHAKE: u8 = 0x16;
+const HANDSHAKE_RECORD_TYPE: u8 = 0x16;
 
 /// Maximum number of bytes to drain from a rejected plaintext client.
 const REJECTED_READ_MAX: u64 = 64 * 1024;
@@ -80,7 +80,7 @@ pub async fn accept(
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
 
-    if first[0] != HANDSHAKE {
+    if first[0] != HANDSHAKE_RECORD_TYPE {
         if options.allow_plaintext {
             return Ok((Either::Right(stream), None));
         }

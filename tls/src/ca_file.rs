@@ -38,7 +38,7 @@ impl CaFile {
     /// Loads a PEM-encoded CA bundle.
     pub fn load(path: &Path) -> Result<CaFile, TlsError> {
         let contents = read(path)?;
-        let roots = Arc::new(roots(path, &contents)?.0);
+        let roots = Arc::new(parse_roots(path, &contents)?.0);
         Ok(CaFile {
             path: path.to_owned(),
             loaded: Mutex::new(LoadedCas { contents, roots }),
@@ -56,7 +56,7 @@ impl CaFile {
         let builder = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_protocol_versions(&[&TLS13])?;
         let verifier = ServerVerifier {
-            roots: self.current(),
+            roots: self.reload_roots(),
             expected: Expected::HostName,
             max_grace: Duration::ZERO,
             revoked: Revoked::default(),
@@ -71,16 +71,16 @@ impl CaFile {
         Ok(config)
     }
 
-    fn current(&self) -> Arc<RootCertStore> {
+    fn reload_roots(&self) -> Arc<RootCertStore> {
         let mut loaded = self.loaded.lock();
-        let changed = read(&self.path).and_then(|contents| {
+        let reload_result = read(&self.path).and_then(|contents| {
             if contents != loaded.contents {
-                let roots = Arc::new(roots(&self.path, &contents)?.0);
+                let roots = Arc::new(parse_roots(&self.path, &contents)?.0);
                 *loaded = LoadedCas { contents, roots };
             }
             Ok(())
         });
-        if let Err(error) = changed {
+        if let Err(error) = reload_result {
             tracing::warn!(%error, "failed to reload the CA file; keeping the previous CAs");
         }
         Arc::clone(&loaded.roots)
@@ -113,13 +113,13 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 }
 
 /// Parses a PEM bundle into trust anchors and their validity periods, in matching order.
-pub(crate) fn roots(
+pub(crate) fn parse_roots(
     path: &Path,
     contents: &[u8],
 ) -> Result<(RootCertStore, Vec<Validity>), TlsError> {
     let mut roots = RootCertStore::empty();
     let mut validities = Vec::new();
-    for ca in certificates(path, contents)? {
+    for ca in parse_certificates(path, contents)? {
         validities.push(Validity::from_der(&ca).unwrap_or(Validity::UNLIMITED));
         roots.add(ca).map_err(|error| TlsError {
             path: path.to_owned(),
@@ -146,7 +146,7 @@ pub(crate) fn check_unencrypted(path: &Path, contents: &[u8]) -> Result<(), TlsE
 }
 
 /// Parses the certificates in a PEM file, failing if there are none.
-pub(crate) fn certificates(
+pub(crate) fn parse_certificates(
     path: &Path,
     contents: &[u8],
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {

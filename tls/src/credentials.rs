@@ -39,10 +39,10 @@ pub const TLS_ENV_VAR: &str = "TRIMTAB_TLS";
 pub const GRACE_MAX: Duration = Duration::from_secs(72 * 3_600);
 
 /// Maximum lead time for rolling out a new CA before the current one expires.
-const CA_RENEWAL_TIME: Duration = Duration::from_secs(90 * 86_400);
+const CA_RENEWAL_LEAD_MAX: Duration = Duration::from_secs(90 * 86_400);
 
 /// Maximum TLS record size, kept small so that buffers stay in the CPU cache.
-const RECORD_BYTES: usize = 4_096;
+const RECORD_BYTES_MAX: usize = 4_096;
 
 /// An error building the rustls server configuration.
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +71,7 @@ struct Settings {
     directory: PathBuf,
     max_grace: Duration,
     revoked: Revoked,
-    expired: ExpiredClients,
+    expired_clients: ExpiredClients,
     /// Whether these credentials are used to accept connections.
     is_server: AtomicBool,
 }
@@ -92,7 +92,7 @@ pub struct LoadedCredentials {
     roots: Arc<RootCertStore>,
     max_grace: Duration,
     revoked: Revoked,
-    expired: ExpiredClients,
+    expired_clients: ExpiredClients,
 }
 
 /// Returns the current time in Unix seconds.
@@ -112,7 +112,7 @@ impl Credentials {
             directory: directory.to_owned(),
             max_grace,
             revoked: Revoked::default(),
-            expired: ExpiredClients::default(),
+            expired_clients: ExpiredClients::default(),
             is_server: AtomicBool::new(false),
         };
         let files = Mutex::new(Files::load(&settings)?);
@@ -165,7 +165,7 @@ impl Credentials {
     /// Each identity is paired with its certificate's expiry in Unix seconds. Revoked clients are
     /// omitted, since they don't need a new certificate.
     pub fn expired_clients(&self) -> Vec<(Identity, u64)> {
-        let mut expired = self.inner.settings.expired.recent();
+        let mut expired = self.inner.settings.expired_clients.recent();
         expired.retain(|(identity, _)| !self.is_revoked(identity));
         expired
     }
@@ -211,7 +211,7 @@ impl LoadedCredentials {
         }
         Err(TlsError {
             path: directory.join(CERTIFICATE_FILE),
-            reason: Usage::Server.missing().to_string(),
+            reason: Usage::Server.missing_usage_error().to_string(),
         })
     }
 
@@ -230,7 +230,7 @@ impl LoadedCredentials {
         // Path building verifies the signatures again, so only do it in the rare case that an
         // intermediate CA expires before the leaf.
         if path::expiries(leaf, intermediates).len() > 1 {
-            let path = path::best(leaf, intermediates, &self.roots, usage, now(), |_| 0);
+            let path = path::find_best(leaf, intermediates, &self.roots, usage, now(), |_| 0);
             certificate.not_after = path.map_err(io::Error::other)?.validity.not_after;
         }
         Ok(certificate)
@@ -264,7 +264,7 @@ impl LoadedCredentials {
 
         let (leaf, intermediates) = client.0.split_first()?;
         let expiry = |ca: &TrustAnchor<'_>| self.bundle.validity_of(ca).not_after;
-        let path = path::best(
+        let path = path::find_best(
             leaf,
             intermediates,
             &self.roots,
@@ -279,7 +279,7 @@ impl LoadedCredentials {
     pub fn retiring_ca_expiry(&self, ca: &CaId) -> Option<u64> {
         let validity = self.bundle.validity_of(&ca.0);
         let is_retiring =
-            now() >= renewal_due(validity) && self.bundle.outlasts(validity.not_after);
+            now() >= renewal_due(validity) && self.bundle.has_ca_expiring_after(validity.not_after);
         is_retiring.then_some(validity.not_after)
     }
 
@@ -308,7 +308,9 @@ impl LoadedCredentials {
     /// its current CA.
     pub fn ca_renewal_due(&self) -> u64 {
         let ca = self.bundle.validity_of(&self.ca);
-        if self.bundle.outlasts(ca.not_after) && self.certificate.not_after <= ca.not_after {
+        if self.bundle.has_ca_expiring_after(ca.not_after)
+            && self.certificate.not_after <= ca.not_after
+        {
             return u64::MAX;
         }
         renewal_due(ca)
@@ -356,7 +358,7 @@ impl LoadedCredentials {
         // Disable session resumption, which would skip client verification.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        config.max_fragment_size = Some(RECORD_BYTES);
+        config.max_fragment_size = Some(RECORD_BYTES_MAX);
         config.alpn_protocols = protocols
             .iter()
             .map(|name| name.as_bytes().to_vec())
@@ -379,7 +381,7 @@ impl LoadedCredentials {
             inner: builder.build()?,
             max_grace: self.max_grace,
             revoked: self.revoked.clone(),
-            expired: self.expired.clone(),
+            expired_clients: self.expired_clients.clone(),
             verdict: OnceLock::new(),
             rejected_identity: Arc::clone(rejected_identity),
         }))
@@ -388,7 +390,7 @@ impl LoadedCredentials {
 
 /// Returns when a CA becomes due for renewal, in Unix seconds.
 fn renewal_due(ca: Validity) -> u64 {
-    ca.not_after - (ca.lifetime() / 3).min(CA_RENEWAL_TIME.as_secs())
+    ca.not_after - (ca.lifetime() / 3).min(CA_RENEWAL_LEAD_MAX.as_secs())
 }
 
 /// Returns whether `name` is a valid DNS name, wildcard (`*.NAME`) or IP address.

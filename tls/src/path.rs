@@ -61,7 +61,9 @@ pub(crate) enum Usage {
     Server,
 }
 
-pub(crate) fn check_count(intermediates: &[CertificateDer<'_>]) -> Result<(), PathError> {
+pub(crate) fn check_intermediate_count(
+    intermediates: &[CertificateDer<'_>],
+) -> Result<(), PathError> {
     match intermediates.len() {
         0..=INTERMEDIATES_MAX => Ok(()),
         count => Err(PathError::TooManyIntermediates(count)),
@@ -95,8 +97,9 @@ pub(crate) fn expiries(
 /// Returns the best path from `certificate` to one of `roots`.
 ///
 /// Among paths that became valid by `now`, this picks the one that expires last. If there are none,
-/// it picks the one that becomes valid first. Ties go to the later `ca_expiry`.
-pub(crate) fn best(
+/// it picks the one that becomes valid first. Ties go to the later `ca_expiry`. Both `now` and
+/// `ca_expiry` are in Unix seconds.
+pub(crate) fn find_best(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     roots: &RootCertStore,
@@ -104,7 +107,7 @@ pub(crate) fn best(
     now: u64,
     ca_expiry: impl Fn(&TrustAnchor<'_>) -> u64,
 ) -> Result<Path, PathError> {
-    check_count(intermediates)?;
+    check_intermediate_count(intermediates)?;
     let parsed = EndEntityCert::try_from(certificate).map_err(PathError::Other)?;
 
     let found = RefCell::new(Vec::new());
@@ -127,7 +130,7 @@ pub(crate) fn best(
             None,
             Some(&collect),
         );
-        cause = cause.or(verified.err().and_then(|error| usage.cause(error)));
+        cause = cause.or(verified.err().and_then(|error| usage.convert_error(error)));
     }
 
     let best = found.into_inner().into_iter().max_by_key(|path: &Path| {
@@ -163,7 +166,7 @@ impl Usage {
     }
 
     /// Returns the error for a certificate that doesn't allow this usage.
-    pub(crate) fn missing(self) -> PathError {
+    pub(crate) fn missing_usage_error(self) -> PathError {
         PathError::KeyUsage(match self {
             Usage::Client => "clientAuth",
             Usage::Server => "serverAuth",
@@ -171,10 +174,12 @@ impl Usage {
     }
 
     /// Converts a webpki error, ignoring date errors because the path may be valid at another time.
-    fn cause(self, error: Error) -> Option<PathError> {
+    fn convert_error(self, error: Error) -> Option<PathError> {
         let cause = match error {
             Error::CertExpired { .. } | Error::CertNotValidYet { .. } => return None,
-            Error::RequiredEkuNotFoundContext(_) | Error::EmptyEkuExtension => self.missing(),
+            Error::RequiredEkuNotFoundContext(_) | Error::EmptyEkuExtension => {
+                self.missing_usage_error()
+            }
             // An unknown CA with the same name as a trusted one shows up as an invalid signature.
             Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => PathError::UnknownIssuer,
             Error::NameConstraintViolation => PathError::NameConstraints,

@@ -38,7 +38,7 @@ pub async fn connect(
 ) -> Result<Probe, ConnectError> {
     let mut config = match credentials.map(Credentials::current) {
         Some(loaded) => loaded.client_config(Expected::Identity(loaded.identity().clone())),
-        None => unverified(),
+        None => unverified_config(),
     }
     .map_err(io::Error::other)?;
     config.alpn_protocols = protocols
@@ -64,7 +64,7 @@ pub async fn connect(
     })
 }
 
-fn unverified() -> Result<ClientConfig, Error> {
+fn unverified_config() -> Result<ClientConfig, Error> {
     Ok(ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
         .with_safe_default_protocol_versions()?
         .dangerous()

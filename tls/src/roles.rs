@@ -12,7 +12,7 @@ use crate::certificate::Identity;
 pub const TRUST_DOMAIN: &str = "trimtab";
 
 /// The placeholder in a role mapping, which captures one whole segment.
-const NAME: &str = "{name}";
+const PLACEHOLDER: &str = "{name}";
 
 /// A client's role, which determines its permissions.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
@@ -172,7 +172,7 @@ impl Role {
     pub fn parse(text: &str) -> Result<Role, MappingError> {
         let invalid = || MappingError::Role(text.to_owned());
         let is_name =
-            |name: &str| name == NAME || (!name.is_empty() && name.chars().all(is_allowed));
+            |name: &str| name == PLACEHOLDER || (!name.is_empty() && name.chars().all(is_allowed));
 
         match text.split_once('/') {
             None if text == "replica" => Ok(Role::Replica(None)),
@@ -226,16 +226,18 @@ impl Mapping {
             return Err(MappingError::Scheme(text.to_owned()));
         }
 
-        let placeholders = segments(pattern).filter(|segment| *segment == NAME).count();
+        let placeholders = segments(pattern)
+            .filter(|segment| *segment == PLACEHOLDER)
+            .count();
         let placeholders_are_whole =
-            segments(pattern).all(|segment| segment == NAME || !segment.contains('{'));
+            segments(pattern).all(|segment| segment == PLACEHOLDER || !segment.contains('{'));
         let stars_are_whole =
             segments(pattern).all(|segment| segment == "*" || !segment.contains('*'));
         if !placeholders_are_whole || !stars_are_whole {
             return Err(MappingError::PartialSegment(text.to_owned()));
         }
 
-        match (role.contains(NAME), placeholders) {
+        match (role.contains(PLACEHOLDER), placeholders) {
             (true, 1) | (false, 0) => Ok(Mapping {
                 role: role.to_owned(),
                 pattern: if pattern.starts_with("dns:") {
@@ -258,9 +260,9 @@ impl Mapping {
             // `*.people.corp` doesn't get a user's role.
             let is_name = !segment.is_empty() && segment.chars().all(is_allowed);
             match expected {
-                "*" | NAME if !is_name => return None,
+                "*" | PLACEHOLDER if !is_name => return None,
                 "*" => {}
-                NAME => placeholder_value = segment,
+                PLACEHOLDER => placeholder_value = segment,
                 literal if literal == segment => {}
                 _ => return None,
             }
@@ -270,7 +272,7 @@ impl Mapping {
         if given.next().is_some() {
             return None;
         }
-        Role::parse(&self.role.replace(NAME, placeholder_value)).ok()
+        Role::parse(&self.role.replace(PLACEHOLDER, placeholder_value)).ok()
     }
 }
 

@@ -134,14 +134,14 @@ fn certificate_error(error: impl std::error::Error + Send + Sync + 'static) -> E
 /// `verify` checks the certificate as of a given time. If it fails at `now`, it's retried at the
 /// last valid second of each path that is still in its grace period. This waives the expiry while
 /// enforcing every other check.
-fn with_grace<T>(
+fn verify_with_grace<T>(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     max_grace: Duration,
     now: UnixTime,
     verify: impl Fn(UnixTime) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    path::check_count(intermediates).map_err(certificate_error)?;
+    path::check_intermediate_count(intermediates).map_err(certificate_error)?;
 
     let error_now = match verify(now) {
         Ok(verified) => return Ok(verified),
@@ -188,7 +188,7 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        with_grace(end_entity, intermediates, self.max_grace, now, |now| {
+        verify_with_grace(end_entity, intermediates, self.max_grace, now, |now| {
             verify_server_cert_signed_by_trust_anchor(
                 &ParsedCertificate::try_from(end_entity)?,
                 &self.roots,
@@ -336,7 +336,7 @@ pub(crate) struct ClientVerifier {
     pub(crate) inner: Arc<dyn ClientCertVerifier>,
     pub(crate) max_grace: Duration,
     pub(crate) revoked: Revoked,
-    pub(crate) expired: ExpiredClients,
+    pub(crate) expired_clients: ExpiredClients,
     /// The result of the certificate check, enforced after the signature check.
     pub(crate) verdict: OnceLock<Result<Certificate, Rejection>>,
     /// Set to the client's identity if it holds the key to an expired or revoked certificate.
@@ -372,7 +372,7 @@ impl ClientVerifier {
             self.inner
                 .verify_client_cert(end_entity, intermediates, time)
         };
-        let verified = with_grace(end_entity, intermediates, self.max_grace, now, verify_at);
+        let verified = verify_with_grace(end_entity, intermediates, self.max_grace, now, verify_at);
         let certificate = Certificate::parse(end_entity).map_err(certificate_error);
 
         if let Err(error) = verified {
@@ -408,7 +408,7 @@ impl ClientVerifier {
     fn enforce_verdict(&self) -> Result<(), Error> {
         match self.verdict.get() {
             Some(Ok(certificate)) => {
-                self.expired.remove(&certificate.identity);
+                self.expired_clients.remove(&certificate.identity);
                 Ok(())
             }
             Some(Err(rejection)) => {
@@ -429,7 +429,7 @@ impl ClientVerifier {
 
         // The list tracks clients that need a renewal, so leave out revoked ones.
         if rejection.error != CertificateError::Revoked.into() {
-            self.expired.add(certificate.clone());
+            self.expired_clients.add(certificate.clone());
         }
     }
 }

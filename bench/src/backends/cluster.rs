@@ -57,8 +57,8 @@ impl<'a> Cluster<'a> {
     }
 
     fn spawn(&self, index: usize) -> Result<Process> {
-        self.spawn_with(index, |data| {
-            self.backend.command(index, &self.addresses, data)
+        self.spawn_with(index, |data_dir| {
+            self.backend.command(index, &self.addresses, data_dir)
         })
     }
 
@@ -69,22 +69,24 @@ impl<'a> Cluster<'a> {
         command: impl FnOnce(&Path) -> Result<Command>,
     ) -> Result<Process> {
         let name = format!("{}-{}", self.backend.name(), index + 1);
-        let data = self.directory.join(&name);
-        std::fs::create_dir_all(&data).map_err(Error::io("create a directory"))?;
-        Process::start(&name, &mut command(&data)?, &self.directory)
+        let data_dir = self.directory.join(&name);
+        std::fs::create_dir_all(&data_dir).map_err(Error::io("create a directory"))?;
+        Process::start(&name, &mut command(&data_dir)?, &self.directory)
     }
 
     /// Starts a learner, adds it to the cluster and waits until it's ready.
     pub(crate) async fn start_learner(&mut self) -> Result<()> {
         let (backend, index) = (self.backend, self.servers.len());
-        let own = self.ports.reserve(backend.addresses_per_server())?;
-        let (first, learner) = (self.addresses[0][0], own[0]);
-        self.addresses.push(own);
-        let server = self.spawn_with(index, |data| backend.learner_command(&self.addresses, data));
+        let learner_addresses = self.ports.reserve(backend.addresses_per_server())?;
+        let (voter, learner) = (self.addresses[0][0], learner_addresses[0]);
+        self.addresses.push(learner_addresses);
+        let server = self.spawn_with(index, |data_dir| {
+            backend.learner_command(&self.addresses, data_dir)
+        });
         self.servers.push(server?);
         let started_at = Instant::now();
         // Retry until the learner is listening.
-        while let Err(error) = backend.add_learner(first, learner).await {
+        while let Err(error) = backend.add_learner(voter, learner).await {
             self.servers[index].check()?;
             if started_at.elapsed() > START_TIMEOUT {
                 return Err(error);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tonic::async_trait;
 
 use self::client::EtcdClient;
-use super::trimtab::single;
+use super::trimtab::connect_single;
 use super::{Backend, Client, Status, version_of};
 use crate::counting_channel::ConnectionOptions;
 use crate::error::{Error, Result};
@@ -46,19 +46,25 @@ impl Backend for Etcd {
         2
     }
 
-    fn command(&self, index: usize, addresses: &[Vec<SocketAddr>], data: &Path) -> Result<Command> {
+    fn command(
+        &self,
+        index: usize,
+        addresses: &[Vec<SocketAddr>],
+        data_dir: &Path,
+    ) -> Result<Command> {
         let name = |index: usize| format!("etcd-{}", index + 1);
         let members: Vec<String> = addresses
             .iter()
             .enumerate()
             .map(|(index, server)| format!("{}=http://{}", name(index), server[1]))
             .collect();
-        let [client, peer] = [0, 1].map(|at| format!("http://{}", addresses[index][at]));
+        let [client, peer] =
+            [0, 1].map(|position| format!("http://{}", addresses[index][position]));
         let mut command = Command::new(&self.program);
         command
             .args(["--name", &name(index)])
             .arg("--data-dir")
-            .arg(data.join("data"))
+            .arg(data_dir.join("data"))
             .args(["--listen-client-urls", &client])
             .args(["--advertise-client-urls", &client])
             .args(["--listen-peer-urls", &peer])
@@ -69,7 +75,7 @@ impl Backend for Etcd {
     }
 
     async fn is_ready(&self, address: SocketAddr) -> bool {
-        let Ok(channels) = single(address, None).await else {
+        let Ok(channels) = connect_single(address, None).await else {
             return false;
         };
         let request = v3::RangeRequest {
@@ -81,7 +87,7 @@ impl Backend for Etcd {
     }
 
     async fn status(&self, address: SocketAddr) -> Result<Status> {
-        let channel = single(address, None).await?.get(0);
+        let channel = connect_single(address, None).await?.get(0);
         let mut client = v3::maintenance_client::MaintenanceClient::new(channel);
         let status = client.status(v3::StatusRequest::default()).await;
         let status = status.map_err(Error::call("get server status"))?;

@@ -48,8 +48,8 @@ impl Certificates {
         let authority = Authority::new().map_err(Error::other("create a CA"))?;
         let directory = tempfile::tempdir().map_err(Error::io("create a directory"))?;
         let path = directory.path().join("client");
-        issue(&authority, &Role::Operator("bench".into()), &path)?;
-        let client = load(&path)?;
+        issue_certificate(&authority, &Role::Operator("bench".into()), &path)?;
+        let client = load_credentials(&path)?;
         Ok(Self {
             authority,
             directory,
@@ -61,17 +61,17 @@ impl Certificates {
     fn directory(&self, name: &str, role: &Role) -> Result<PathBuf> {
         let path = self.directory.path().join(name);
         if !path.exists() {
-            issue(&self.authority, role, &path)?;
+            issue_certificate(&self.authority, role, &path)?;
         }
         Ok(path)
     }
 }
 
-fn load(path: &Path) -> Result<Credentials> {
+fn load_credentials(path: &Path) -> Result<Credentials> {
     Credentials::load(path, GRACE_MAX).map_err(Error::other("read a certificate"))
 }
 
-fn issue(authority: &Authority, role: &Role, path: &Path) -> Result<()> {
+fn issue_certificate(authority: &Authority, role: &Role, path: &Path) -> Result<()> {
     let issued = authority.issue(role, &[], SystemTime::now(), CERTIFICATE_LIFETIME);
     let issued = issued.map_err(Error::other("issue a certificate"))?;
     issued.write(path).map_err(Error::io("write a certificate"))
@@ -99,19 +99,24 @@ impl Backend for Trimtab {
         2
     }
 
-    fn command(&self, index: usize, addresses: &[Vec<SocketAddr>], data: &Path) -> Result<Command> {
+    fn command(
+        &self,
+        index: usize,
+        addresses: &[Vec<SocketAddr>],
+        data_dir: &Path,
+    ) -> Result<Command> {
         let peers: Vec<String> = (1..)
             .zip(addresses)
             .map(|(id, server)| format!("{id}={}", server[0]))
             .collect();
-        let mut command = self.serve(index, &addresses[index], data)?;
+        let mut command = self.serve_command(index, &addresses[index], data_dir)?;
         command.args(["--peers", &peers.join(",")]);
         Ok(command)
     }
 
-    fn learner_command(&self, addresses: &[Vec<SocketAddr>], data: &Path) -> Result<Command> {
+    fn learner_command(&self, addresses: &[Vec<SocketAddr>], data_dir: &Path) -> Result<Command> {
         let index = addresses.len() - 1;
-        let mut command = self.serve(index, &addresses[index], data)?;
+        let mut command = self.serve_command(index, &addresses[index], data_dir)?;
         command
             .args(["--listen", &addresses[index][0].to_string()])
             .args(["--join", &addresses[0][0].to_string()]);
@@ -119,7 +124,8 @@ impl Backend for Trimtab {
     }
 
     async fn add_learner(&self, address: SocketAddr, learner: SocketAddr) -> Result<()> {
-        let mut client = ClusterClient::new(single(address, self.credentials()).await?.get(0));
+        let mut client =
+            ClusterClient::new(connect_single(address, self.credentials()).await?.get(0));
         let request = AddReplicaRequest {
             address: learner.to_string(),
             ..AddReplicaRequest::default()
@@ -133,7 +139,7 @@ impl Backend for Trimtab {
             return Ok(None);
         };
         let role = Role::Service(service.into());
-        load(&certificates.directory(&format!("service-{service}"), &role)?).map(Some)
+        load_credentials(&certificates.directory(&format!("service-{service}"), &role)?).map(Some)
     }
 
     async fn is_ready(&self, address: SocketAddr) -> bool {
@@ -141,7 +147,8 @@ impl Backend for Trimtab {
     }
 
     async fn status(&self, address: SocketAddr) -> Result<Status> {
-        let mut client = ClusterClient::new(single(address, self.credentials()).await?.get(0));
+        let mut client =
+            ClusterClient::new(connect_single(address, self.credentials()).await?.get(0));
         let status = client.status(StatusRequest::default()).await;
         let status = status.map_err(Error::call("get server status"))?;
         let status = status.into_inner();
@@ -164,17 +171,21 @@ impl Backend for Trimtab {
 }
 
 impl Trimtab {
-    /// Builds a `serve` command with the flags common to voters and learners. `own` is this
-    /// server's addresses.
-    fn serve(&self, index: usize, own: &[SocketAddr], data: &Path) -> Result<Command> {
+    /// Builds a `serve` command with the flags common to voters and learners.
+    fn serve_command(
+        &self,
+        index: usize,
+        server_addresses: &[SocketAddr],
+        data_dir: &Path,
+    ) -> Result<Command> {
         let id = index as u64 + 1;
         let mut command = Command::new(&self.binary);
         command
             .args(["serve", "--until-stdin-closes"])
             .args(["--id", &id.to_string()])
-            .args(["--xds", &own[1].to_string()])
+            .args(["--xds", &server_addresses[1].to_string()])
             .arg("--data-dir")
-            .arg(data);
+            .arg(data_dir);
         if let Some(certificates) = &self.certificates {
             let role = Role::Replica(Some(id));
             let directory = certificates.directory(&format!("replica-{id}"), &role)?;
@@ -191,7 +202,10 @@ impl Trimtab {
 }
 
 /// Opens a single connection to a server.
-pub(super) async fn single(address: SocketAddr, tls: Option<&Credentials>) -> Result<Channels> {
+pub(super) async fn connect_single(
+    address: SocketAddr,
+    tls: Option<&Credentials>,
+) -> Result<Channels> {
     let options = ConnectionOptions {
         addresses: vec![address],
         connections: 1,
@@ -203,7 +217,7 @@ pub(super) async fn single(address: SocketAddr, tls: Option<&Credentials>) -> Re
 
 /// Returns whether a Trimtab or null server responds to a read.
 pub(super) async fn is_responsive(address: SocketAddr, tls: Option<&Credentials>) -> bool {
-    let Ok(channels) = single(address, tls).await else {
+    let Ok(channels) = connect_single(address, tls).await else {
         return false;
     };
     let mut client = DiscoveryClient::new(channels.get(0));

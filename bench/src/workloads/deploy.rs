@@ -19,7 +19,7 @@ pub(crate) const ROLLBACK: &str = "rollback propagation time (s)";
 pub(crate) const SLOWEST: &str = "slowest replacement (s)";
 const SERVICE: &str = "deploy";
 /// Interval between instance replacements.
-const INTERVAL: Duration = Duration::from_millis(10);
+const REPLACEMENT_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let (instances, callers) = (trial.profile.fleet, trial.profile.watchers / 2);
@@ -40,7 +40,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     });
     let mut watchers = watchers.await?;
 
-    let duration = INTERVAL.mul_f64(instances as f64);
+    let duration = REPLACEMENT_INTERVAL.mul_f64(instances as f64);
     let started_at = Instant::now();
     let replace = |(number, old)| replace(&writer, number, old, instances + number);
     let replacements = try_join_all(old.iter().enumerate().map(replace));
@@ -68,7 +68,7 @@ async fn replace(
     old: &Lease,
     new: usize,
 ) -> Result<Duration> {
-    let (started_at, wait) = (Instant::now(), INTERVAL.mul_f64(number as f64));
+    let (started_at, wait) = (Instant::now(), REPLACEMENT_INTERVAL.mul_f64(number as f64));
     sleep(wait).await;
     let new = Instance::for_service(SERVICE, new).in_group(1);
     writer.register(number, &new, TTL).await?;

@@ -23,9 +23,9 @@ const EXPIRING_PER_SERVICE: usize = 40;
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long to measure baseline latency before the leases expire.
-const BEFORE: Duration = Duration::from_secs(1);
+const BASELINE_DURATION: Duration = Duration::from_secs(1);
 /// Number of background clients of each type (registration and lookup).
-const OTHERS: usize = 8;
+const BACKGROUND_CLIENTS: usize = 8;
 const STREAMS: usize = 40;
 
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
@@ -48,27 +48,30 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     // Keep the idle streams open, since a disconnect would make the registry check their leases
     // early.
     let _expiring = keepalive::open(&*client, &expiring, STREAMS).await?;
-    let due = Instant::now() + ttl;
+    let expires_at = Instant::now() + ttl;
 
-    let mut others = BackgroundLoad::default();
-    for number in 0..OTHERS {
-        spawn_others(&mut others, &client, services + number);
+    let mut background = BackgroundLoad::default();
+    for number in 0..BACKGROUND_CLIENTS {
+        spawn_background_clients(&mut background, &client, services + number);
     }
-    let begin = due.checked_sub(BEFORE).unwrap_or(due);
-    sleep(begin.saturating_duration_since(Instant::now())).await;
-    others.take_p99();
-    while Instant::now() < due {
+    let baseline_start = expires_at
+        .checked_sub(BASELINE_DURATION)
+        .unwrap_or(expires_at);
+    sleep(baseline_start.saturating_duration_since(Instant::now())).await;
+    background.take_p99();
+    while Instant::now() < expires_at {
         // Poll during the baseline too, so that both phases see the same lookup load.
-        wait_until_at_most(&client, services, PER_SERVICE, due).await?;
+        wait_until_at_most(&client, services, PER_SERVICE, expires_at).await?;
         sleep(POLL_INTERVAL).await;
     }
-    let before = others.take_p99();
-    let left = PER_SERVICE - EXPIRING_PER_SERVICE;
-    let removed = wait_until_at_most(&client, services, left, due).await?;
-    let during = others.take_p99();
+    let before = background.take_p99();
+    let remaining_instances = PER_SERVICE - EXPIRING_PER_SERVICE;
+    let removal_delay =
+        wait_until_at_most(&client, services, remaining_instances, expires_at).await?;
+    let during = background.take_p99();
 
     let case = format!("{} expiring leases", expiring.len());
-    trial.record(&case, REMOVED, removed.as_secs_f64());
+    trial.record(&case, REMOVED, removal_delay.as_secs_f64());
     for (latencies, name, metric) in [
         (&before, "lookup", LOOKUP_BEFORE),
         (&during, "lookup", LOOKUP_DURING),
@@ -82,12 +85,16 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     Ok(())
 }
 
-fn spawn_others(others: &mut BackgroundLoad, client: &Arc<dyn Client>, number: usize) {
+fn spawn_background_clients(
+    background: &mut BackgroundLoad,
+    client: &Arc<dyn Client>,
+    number: usize,
+) {
     let service = format!("others-{number}");
-    let (own, name) = (client.clone(), service.clone());
-    others.repeat("registration", POLL_INTERVAL, move |instance| {
+    let (writer, name) = (client.clone(), service.clone());
+    background.repeat("registration", POLL_INTERVAL, move |instance| {
         let (client, instance) = (
-            own.clone(),
+            writer.clone(),
             Instance::for_service(&name, number * PER_SERVICE + instance % PER_SERVICE),
         );
         async move {
@@ -95,7 +102,7 @@ fn spawn_others(others: &mut BackgroundLoad, client: &Arc<dyn Client>, number: u
         }
     });
     let client = client.clone();
-    others.repeat("lookup", POLL_INTERVAL, move |_| {
+    background.repeat("lookup", POLL_INTERVAL, move |_| {
         let (client, service) = (client.clone(), service.clone());
         async move {
             let _failed = client.lookup(2, &service).await;
@@ -103,22 +110,23 @@ fn spawn_others(others: &mut BackgroundLoad, client: &Arc<dyn Client>, number: u
     });
 }
 
-/// Waits until no service has more than `most` instances. Returns the time since `due`.
+/// Waits until no service has more than `instances_max` instances. Returns the time since
+/// `expires_at`.
 async fn wait_until_at_most(
     client: &Arc<dyn Client>,
     services: usize,
-    most: usize,
-    due: Instant,
+    instances_max: usize,
+    expires_at: Instant,
 ) -> Result<Duration> {
     for service in 0..services {
         let service = service_name("expiry", service);
-        while client.lookup(0, &service).await?.count()? > most {
-            if due.elapsed() > REMOVAL_TIMEOUT {
+        while client.lookup(0, &service).await?.instance_count()? > instances_max {
+            if expires_at.elapsed() > REMOVAL_TIMEOUT {
                 let what = format!("instances of {service} to expire");
                 return Err(Error::Timeout(what, REMOVAL_TIMEOUT));
             }
             sleep(POLL_INTERVAL).await;
         }
     }
-    Ok(due.elapsed())
+    Ok(expires_at.elapsed())
 }

@@ -31,7 +31,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 #[derive(Clone, Copy)]
 struct Write {
     started_at: Instant,
-    ended: Instant,
+    completed_at: Instant,
     has_succeeded: bool,
 }
 
@@ -41,7 +41,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         for case in [KILLED, FROZEN] {
             let (leader, _) = cluster.leader().await?;
             let prefix = format!("{}-{round}", case.replace(' ', "-"));
-            let recovery = fail(&mut cluster, leader, case, &prefix).await?;
+            let recovery = measure_failover(&mut cluster, leader, case, &prefix).await?;
             trial.record(case, RECOVERY, recovery.as_secs_f64());
             match case {
                 KILLED => cluster.restart(leader)?,
@@ -53,7 +53,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     Ok(())
 }
 
-async fn fail(
+async fn measure_failover(
     cluster: &mut Cluster<'_>,
     leader: usize,
     case: &str,
@@ -66,7 +66,7 @@ async fn fail(
         client,
         prefix: prefix.to_owned(),
         in_flight: JoinSet::new(),
-        ended: Vec::new(),
+        completed: Vec::new(),
     };
     let started_at = Instant::now();
     writes
@@ -77,37 +77,37 @@ async fn fail(
         KILLED => cluster.servers[leader].kill(),
         _ => cluster.servers[leader].freeze()?,
     }
-    let failed = Instant::now();
+    let failed_at = Instant::now();
     let is_over = |writes: &[Write]| {
-        let recovered = recovery(failed, writes);
-        recovered.is_some_and(|at| at.elapsed() >= STABLE_TIME)
+        let recovered_at = find_recovery_time(failed_at, writes);
+        recovered_at.is_some_and(|at| at.elapsed() >= STABLE_TIME)
             || started_at.elapsed() > RECOVERY_TIMEOUT
     };
     writes.send_until(is_over).await?;
-    let recovered = recovery(failed, &writes.ended);
-    let recovered = recovered.ok_or_else(|| {
+    let recovered_at = find_recovery_time(failed_at, &writes.completed);
+    let recovered_at = recovered_at.ok_or_else(|| {
         let what = format!("writes to resume ({case})");
         Error::Timeout(what, RECOVERY_TIMEOUT)
     })?;
-    Ok(recovered - started_at)
+    Ok(recovered_at - started_at)
 }
 
 struct Writes {
     client: Arc<dyn Client>,
     prefix: String,
     in_flight: JoinSet<Write>,
-    ended: Vec<Write>,
+    completed: Vec<Write>,
 }
 
 impl Writes {
     async fn send_until(&mut self, is_over: impl Fn(&[Write]) -> bool) -> Result<()> {
         let mut ticks = interval(WRITE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        while !is_over(&self.ended) {
+        while !is_over(&self.completed) {
             tokio::select! {
                 _ = ticks.tick() => self.send(),
-                Some(ended) = self.in_flight.join_next() => {
-                    self.ended.push(ended.map_err(Error::other("join a write task"))?);
+                Some(result) = self.in_flight.join_next() => {
+                    self.completed.push(result.map_err(Error::other("join a write task"))?);
                 }
             }
         }
@@ -115,7 +115,7 @@ impl Writes {
     }
 
     fn send(&mut self) {
-        let number = self.ended.len() + self.in_flight.len();
+        let number = self.completed.len() + self.in_flight.len();
         let instance = Instance::new(&self.prefix, number);
         let client = self.client.clone();
         self.in_flight.spawn(async move {
@@ -123,7 +123,7 @@ impl Writes {
             let write = timeout(WRITE_TIMEOUT, client.register(number, &instance, TTL)).await;
             Write {
                 started_at,
-                ended: Instant::now(),
+                completed_at: Instant::now(),
                 has_succeeded: matches!(write, Ok(Ok(_))),
             }
         });
@@ -133,14 +133,14 @@ impl Writes {
 /// Returns when writes recovered: the earliest success among those sent after the last failed
 /// write.
 ///
-/// Writes sent before the leader failure at `failed` are ignored.
-fn recovery(failed: Instant, writes: &[Write]) -> Option<Instant> {
-    let after = || writes.iter().filter(|write| write.started_at >= failed);
+/// Writes sent before the leader failure at `failed_at` are ignored.
+fn find_recovery_time(failed_at: Instant, writes: &[Write]) -> Option<Instant> {
+    let after = || writes.iter().filter(|write| write.started_at >= failed_at);
     let failures = after().filter(|write| !write.has_succeeded);
     let last_failure = failures.map(|write| write.started_at).max();
     let successes = after().filter(|write| write.has_succeeded);
     let lasting = successes.filter(|write| last_failure.is_none_or(|at| write.started_at >= at));
-    lasting.map(|write| write.ended).min()
+    lasting.map(|write| write.completed_at).min()
 }
 
 async fn wait_until_writable(cluster: &Cluster<'_>, server: usize) -> Result<()> {
@@ -170,22 +170,22 @@ mod tests {
 
     #[test]
     fn recovery_is_the_first_success_after_the_last_failure() {
-        let failed = Instant::now();
-        let at = |millis| failed + Duration::from_millis(millis);
-        let write = |started_at, ended, has_succeeded| Write {
+        let failed_at = Instant::now();
+        let at = |millis| failed_at + Duration::from_millis(millis);
+        let write = |started_at, completed_at, has_succeeded| Write {
             started_at: at(started_at),
-            ended: at(ended),
+            completed_at: at(completed_at),
             has_succeeded,
         };
-        assert_eq!(recovery(failed, &[]), None);
+        assert_eq!(find_recovery_time(failed_at, &[]), None);
         let waited = [write(10, 500, true), write(20, 510, true)];
-        assert_eq!(recovery(failed, &waited), Some(at(500)));
+        assert_eq!(find_recovery_time(failed_at, &waited), Some(at(500)));
         let mixed = [
             write(10, 20, true),
             write(30, 40, false),
             write(50, 60, true),
         ];
-        assert_eq!(recovery(failed, &mixed), Some(at(60)));
-        assert_eq!(recovery(failed, &mixed[..2]), None);
+        assert_eq!(find_recovery_time(failed_at, &mixed), Some(at(60)));
+        assert_eq!(find_recovery_time(failed_at, &mixed[..2]), None);
     }
 }

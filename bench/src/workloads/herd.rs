@@ -26,7 +26,7 @@ pub(crate) const REMOVED: &str = "live instances removed";
 pub(crate) const SLOWEST_WRITE: &str = "slowest write (s)";
 const REPLICAS: usize = 3;
 /// The window over which callers start connecting.
-const ARRIVAL: Duration = Duration::from_secs(1);
+const ARRIVAL_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum reconnect backoff, matching the client crate.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 const RETRIES_MAX: usize = 10;
@@ -40,7 +40,7 @@ const SERVICE_INSTANCES: usize = 10;
 const IDENTITIES: usize = 10;
 
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
-    let (callers, live) = (trial.profile.watchers, trial.profile.fleet);
+    let (callers, live_instances) = (trial.profile.watchers, trial.profile.fleet);
     let cluster = trial.start(REPLICAS).await?;
     let certificates = (0..IDENTITIES).map(|number| {
         let caller = service_name("caller", number);
@@ -60,7 +60,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let client = cluster.connect(CONNECTIONS).await?;
     let watched = (0..SERVICE_INSTANCES).map(|number| Instance::for_service(SERVICE, number));
     register_all(&client, watched, TTL).await?;
-    let leases = (0..live).map(|number| Instance::new("live", number));
+    let leases = (0..live_instances).map(|number| Instance::new("live", number));
     let leases = register_all(&client, leases, LIVE_TTL).await?;
     let streams = keepalive::open(&*client, &leases, CONNECTIONS).await?;
     let mut keepalives: JoinSet<()> = streams.into_iter().map(keep_alive).collect();
@@ -70,29 +70,29 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let mut slowest_write = Duration::ZERO;
     let measure = async {
         let connected = runtime.enter(connect(herd)).await?;
-        let (took, cpu_connected) = (started_at.elapsed(), cluster.cpu());
+        let (connect_time, cpu_connected) = (started_at.elapsed(), cluster.cpu());
         // Wait a full TTL so that any lease that missed its keepalives has time to expire.
         sleep(LIVE_TTL).await;
-        Ok::<_, Error>((connected, took, cpu_connected))
+        Ok::<_, Error>((connected, connect_time, cpu_connected))
     };
-    let ((_watchers, failed), took, cpu_connected) = tokio::select! {
+    let ((_watchers, failed_attempts), connect_time, cpu_connected) = tokio::select! {
         measured = measure => measured?,
-        error = write(&client, &mut slowest_write) => return Err(error),
+        error = write_until_error(&client, &mut slowest_write) => return Err(error),
     };
     let cpu_afterwards = cluster.cpu().saturating_sub(cpu_connected);
-    let mut found = 0;
-    for number in 0..live.div_ceil(PER_SERVICE) {
+    let mut found_instances = 0;
+    for number in 0..live_instances.div_ceil(PER_SERVICE) {
         let service = service_name("live", number);
-        found += client.lookup(0, &service).await?.count()?;
+        found_instances += client.lookup(0, &service).await?.instance_count()?;
     }
     keepalives.abort_all();
     let (_, after) = cluster.leader().await?;
 
     let case = format!("{callers} callers");
-    trial.record(&case, CONNECTED, took.as_secs_f64());
-    trial.record(&case, "failed attempts", failed as f64);
+    trial.record(&case, CONNECTED, connect_time.as_secs_f64());
+    trial.record(&case, "failed attempts", failed_attempts as f64);
     trial.record(&case, ELECTIONS, (after.term - before.term) as f64);
-    trial.record(&case, REMOVED, (live - found) as f64);
+    trial.record(&case, REMOVED, (live_instances - found_instances) as f64);
     trial.record(&case, SLOWEST_WRITE, slowest_write.as_secs_f64());
     let cpu = cpu_connected.saturating_sub(cpu_before).as_secs_f64() * 1e6;
     trial.record(&case, "server CPU per operation (us)", cpu / callers as f64);
@@ -109,7 +109,7 @@ async fn keep_alive(mut stream: Box<dyn KeepaliveStream>) {
 }
 
 /// Registers instances sequentially, rotating through the replicas, until a registration fails.
-async fn write(client: &Arc<dyn Client>, slowest: &mut Duration) -> Error {
+async fn write_until_error(client: &Arc<dyn Client>, slowest: &mut Duration) -> Error {
     let mut number = 0;
     loop {
         let (started_at, instance) = (Instant::now(), Instance::new("written", number));
@@ -127,7 +127,7 @@ async fn write(client: &Arc<dyn Client>, slowest: &mut Duration) -> Error {
 async fn connect(herd: Vec<ConnectionOptions>) -> Result<(Vec<Box<dyn Watcher>>, usize)> {
     let (started_at, count) = (tokio::time::Instant::now(), herd.len());
     let tasks = herd.into_iter().enumerate().map(|(number, options)| {
-        let start = started_at + ARRIVAL.mul_f64(number as f64 / count as f64);
+        let start = started_at + ARRIVAL_WINDOW.mul_f64(number as f64 / count as f64);
         tokio::spawn(async move {
             sleep_until(start).await;
             watch(&options, format!("caller-{number}")).await
@@ -137,22 +137,22 @@ async fn connect(herd: Vec<ConnectionOptions>) -> Result<(Vec<Box<dyn Watcher>>,
     let connected = connected
         .map_err(Error::other("join a caller task"))?
         .into_iter();
-    let (watchers, failed): (_, Vec<usize>) = connected.collect::<Result<_>>()?;
-    Ok((watchers, failed.iter().sum()))
+    let (watchers, failed_attempts): (_, Vec<usize>) = connected.collect::<Result<_>>()?;
+    Ok((watchers, failed_attempts.iter().sum()))
 }
 
 /// Opens a watch with retries, returning it and the number of failed attempts.
 async fn watch(options: &ConnectionOptions, name: String) -> Result<(Box<dyn Watcher>, usize)> {
-    let mut failed = 0;
+    let mut failed_attempts = 0;
     loop {
         let attempt = async {
             let client = TrimtabClient::connect(options).await?;
             client.watch(0, name.clone(), SERVICE).await
         };
         match attempt.await {
-            Ok(watcher) => return Ok((watcher, failed)),
-            Err(error) if failed == RETRIES_MAX => return Err(error),
-            Err(_) => failed += 1,
+            Ok(watcher) => return Ok((watcher, failed_attempts)),
+            Err(error) if failed_attempts == RETRIES_MAX => return Err(error),
+            Err(_) => failed_attempts += 1,
         }
         sleep(RETRY_DELAY_MAX.mul_f64(rand::random())).await;
     }

@@ -29,22 +29,22 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
     for mut stream in streams {
         let count = leases.len().div_ceil(STREAMS);
         tasks.spawn(async move {
-            let mut extended = 0;
+            let mut renewals = 0;
             while started_at.elapsed() < duration {
                 stream.renew_all().await?;
-                extended += count;
+                renewals += count;
             }
-            Ok::<_, Error>(extended)
+            Ok::<_, Error>(renewals)
         });
     }
-    let mut extended = 0;
-    while let Some(ended) = tasks.join_next().await {
-        extended += ended.map_err(Error::other("join a keepalive task"))??;
+    let mut renewals = 0;
+    while let Some(result) = tasks.join_next().await {
+        renewals += result.map_err(Error::other("join a keepalive task"))??;
     }
-    let extended = extended as f64;
-    trial.record(&case, RATE, extended / started_at.elapsed().as_secs_f64());
+    let renewals = renewals as f64;
+    trial.record(&case, RATE, renewals / started_at.elapsed().as_secs_f64());
     let cpu = cluster.cpu().saturating_sub(cpu_before).as_secs_f64();
-    trial.record(&case, "server CPU per operation (us)", cpu * 1e6 / extended);
+    trial.record(&case, "server CPU per operation (us)", cpu * 1e6 / renewals);
     if let (Some(before), Some(after)) = (log_before, log_index(&cluster).await?) {
         trial.record(&case, LOG_ENTRIES, (after - before) as f64);
     }

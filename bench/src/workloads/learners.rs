@@ -20,7 +20,7 @@ const VOTERS: usize = 3;
 const LEARNERS: usize = 2;
 const SERVICE: &str = "watched";
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
-/// One write in this many changes the watched service's weights.
+/// Number of writes per weight change. The remaining writes are registrations.
 const WRITES_PER_SHIFT: u32 = 100;
 
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {

@@ -29,30 +29,30 @@ pub(crate) const ADDED_CPU: &str = "added CPU (% of a core)";
 const PERIOD_MS: u64 = 5_000;
 
 /// Warmup periods needed to fill the longest window before measuring.
-const FILLING_PERIODS: u64 = 120;
+const WARMUP_PERIODS: u64 = 120;
 const MEASURED_PERIODS: u64 = 24;
 
 const GROUPS: [&str; 2] = ["v1", "v2"];
 const PER_GROUP: u64 = 10;
 const REQUESTS_PER_INSTANCE: u64 = 100;
 
-type Setup<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+type SetupResult<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let services = trial.profile.rollouts;
     let measured = tokio::task::spawn_blocking(move || measure(services)).await;
-    let added = measured
+    let added_cpu = measured
         .map_err(Error::other("measure long windows"))?
         .map_err(Error::other("set up services"))?;
 
-    let percent = 100.0 * added.as_secs_f64() * 1e3 / (MEASURED_PERIODS * PERIOD_MS) as f64;
+    let percent = 100.0 * added_cpu.as_secs_f64() * 1e3 / (MEASURED_PERIODS * PERIOD_MS) as f64;
     trial.record(&format!("{services} services"), ADDED_CPU, percent);
     Ok(())
 }
 
 /// Returns the extra CPU time used by long windows, compared with evaluating only the last 10
 /// seconds.
-fn measure(services: usize) -> Setup<Duration> {
+fn measure(services: usize) -> SetupResult<Duration> {
     let mut registry = Registry::new();
     for number in 0..services {
         add_service(
@@ -63,32 +63,32 @@ fn measure(services: usize) -> Setup<Duration> {
     let requests = requests_per_period()?;
 
     let mut recent_history = RecentHistory::default();
-    let mut added = Duration::ZERO;
-    for period in 1..=FILLING_PERIODS + MEASURED_PERIODS {
+    let mut added_cpu = Duration::ZERO;
+    for period in 1..=WARMUP_PERIODS + MEASURED_PERIODS {
         let now = Timestamp::from_millis(period * PERIOD_MS);
         let started = thread_cpu();
         recent_history.expire(now);
         for service in registry.services() {
-            recent_history.add(
+            recent_history.record(
                 service.name().as_str(),
                 now.saturating_sub(Duration::from_millis(PERIOD_MS))..now,
                 &requests,
             );
         }
         recent_history.track_switches(&registry, now);
-        if period <= FILLING_PERIODS {
+        if period <= WARMUP_PERIODS {
             continue;
         }
 
         evaluate(&registry, &requests, Some(&recent_history), now);
-        let with = thread_cpu().saturating_sub(started);
+        let cpu_with_windows = thread_cpu().saturating_sub(started);
 
         let started = thread_cpu();
         evaluate(&registry, &requests, None, now);
-        let without = thread_cpu().saturating_sub(started);
-        added += with.saturating_sub(without);
+        let baseline_cpu = thread_cpu().saturating_sub(started);
+        added_cpu += cpu_with_windows.saturating_sub(baseline_cpu);
     }
-    Ok(added)
+    Ok(added_cpu)
 }
 
 fn evaluate(
@@ -117,14 +117,14 @@ fn evaluate(
 ///
 /// That's too low to fire an alarm but high enough to trigger per-instance analysis, which
 /// dominates the cost.
-fn requests_per_period() -> Setup<ServiceLoad> {
+fn requests_per_period() -> SetupResult<ServiceLoad> {
     let mut load = Load {
         requests: REQUESTS_PER_INSTANCE,
         errors: REQUESTS_PER_INSTANCE / 50,
         ..Load::default()
     };
     for millis in 0..load.successes() {
-        load.latencies.count(Duration::from_millis(5 + millis));
+        load.latencies.record(Duration::from_millis(5 + millis));
     }
 
     let mut requests = ServiceLoad::default();
@@ -141,12 +141,12 @@ fn requests_per_period() -> Setup<ServiceLoad> {
     Ok(requests)
 }
 
-fn instance_id(group: &str, number: u64) -> Setup<InstanceId> {
+fn instance_id(group: &str, number: u64) -> SetupResult<InstanceId> {
     Ok(format!("{group}-5d8f7c9b64-{number:05}").parse()?)
 }
 
 /// Registers two groups and splits traffic evenly between them.
-fn add_service(registry: &mut Registry, service: &ServiceName) -> Setup<()> {
+fn add_service(registry: &mut Registry, service: &ServiceName) -> SetupResult<()> {
     let mut weights = Vec::new();
     for name in GROUPS {
         let group: GroupName = name.parse()?;
@@ -190,7 +190,7 @@ fn add_service(registry: &mut Registry, service: &ServiceName) -> Setup<()> {
     apply(registry, &Command::Shift(Shift { shifts, change }))
 }
 
-fn apply(registry: &mut Registry, command: &Command) -> Setup<()> {
+fn apply(registry: &mut Registry, command: &Command) -> SetupResult<()> {
     let index = registry.applied().index + 1;
     registry
         .apply(Position { index, term: 1 }, command)

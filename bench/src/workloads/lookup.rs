@@ -19,7 +19,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let client = cluster.connect_with(&options).await?;
     let instances = (0..INSTANCES).map(|number| Instance::for_service(SERVICE, number));
     register_all(&client, instances, TTL).await?;
-    let found = client.lookup(0, SERVICE).await?.count()?;
+    let found = client.lookup(0, SERVICE).await?.instance_count()?;
     if found != INSTANCES {
         let message = format!("a lookup found {found} of {INSTANCES} instances");
         return Err(Error::Other(message));
@@ -31,10 +31,10 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let duration = trial.profile.duration;
     closed_loop(&cluster, IN_FLIGHT, duration / 5, lookup.clone()).await?;
     let before = options.received.load(Relaxed);
-    let done = closed_loop(&cluster, IN_FLIGHT, duration, lookup).await?;
+    let result = closed_loop(&cluster, IN_FLIGHT, duration, lookup).await?;
     let received = options.received.load(Relaxed) - before;
-    trial.record_loop(CASE, &done, 1);
-    let bytes = received as f64 / done.requests as f64;
+    trial.record_loop(CASE, &result, 1);
+    let bytes = received as f64 / result.requests as f64;
     trial.record(CASE, "response size (B)", bytes);
     Ok(())
 }

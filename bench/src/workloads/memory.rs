@@ -24,21 +24,23 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let mut cluster = trial.start(1).await?;
     let count = trial.profile.instances;
     let case = format!("{count} instances");
-    let before = stable_memory(&cluster).await;
+    let before = wait_for_stable_memory(&cluster).await;
     let client = cluster.connect(CONNECTIONS).await?;
     let instances = (0..count).map(|number| Instance::new("memory", number));
     register_all(&client, instances, TTL).await?;
-    let used = stable_memory(&cluster).await.saturating_sub(before);
+    let used = wait_for_stable_memory(&cluster)
+        .await
+        .saturating_sub(before);
     // A crashed server reports zero memory, which would satisfy any bound.
     cluster.servers[0].check()?;
     trial.record(&case, PER_INSTANCE, used as f64 / count as f64);
 
-    let last = service_name("memory", count / PER_SERVICE - 1);
+    let last_service = service_name("memory", count / PER_SERVICE - 1);
     drop(client);
     cluster.servers[0].kill();
     let started_at = Instant::now();
     cluster.restart(0)?;
-    while !has_all(&cluster, &last).await {
+    while !has_all_instances(&cluster, &last_service).await {
         if started_at.elapsed() > RESTART_TIMEOUT {
             return Err(Error::Timeout(
                 "the server to restart".to_owned(),
@@ -51,20 +53,27 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     Ok(())
 }
 
-async fn stable_memory(cluster: &Cluster<'_>) -> u64 {
+async fn wait_for_stable_memory(cluster: &Cluster<'_>) -> u64 {
     let started_at = Instant::now();
     let mut before = cluster.memory();
     loop {
         sleep(STABLE_TIME).await;
-        let now = cluster.memory();
-        if now.abs_diff(before) < STABLE_BYTES || started_at.elapsed() > STABLE_TIMEOUT {
-            return now;
+        let current_bytes = cluster.memory();
+        if current_bytes.abs_diff(before) < STABLE_BYTES || started_at.elapsed() > STABLE_TIMEOUT {
+            return current_bytes;
         }
-        before = now;
+        before = current_bytes;
     }
 }
 
-async fn has_all(cluster: &Cluster<'_>, service: &str) -> bool {
-    let lookup = async { cluster.connect(1).await?.lookup(0, service).await?.count() };
+async fn has_all_instances(cluster: &Cluster<'_>, service: &str) -> bool {
+    let lookup = async {
+        cluster
+            .connect(1)
+            .await?
+            .lookup(0, service)
+            .await?
+            .instance_count()
+    };
     lookup.await.is_ok_and(|found| found == PER_SERVICE)
 }

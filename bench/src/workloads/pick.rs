@@ -45,15 +45,16 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     Ok(())
 }
 
-type Measured = Vec<(String, &'static str, f64)>;
+/// `(case, metric, value)` entries to record in the results.
+type Measurements = Vec<(String, &'static str, f64)>;
 
 /// Runs one round of picks and returns the mean CPU time per pick, in nanoseconds.
 type Timer = Box<dyn FnMut() -> f64>;
 
-fn measure(rounds: usize) -> Result<Measured> {
-    let mut measured = Measured::new();
+fn measure(rounds: usize) -> Result<Measurements> {
+    let mut measured = Measurements::new();
     let requests = Requests::start()?;
-    let mut call = f64::INFINITY;
+    let mut request_nanos = f64::INFINITY;
     for in_flight in IN_FLIGHT {
         let [channel, balancer, in_rollout] = requests.compare(in_flight, rounds)?;
         let case = format!("gRPC, {in_flight} in flight");
@@ -61,7 +62,7 @@ fn measure(rounds: usize) -> Result<Measured> {
         measured.push((case.clone(), BALANCER, balancer / 1e3));
         measured.push((case, IN_ROLLOUT, in_rollout / 1e3));
         if in_flight == 1 {
-            call = balancer;
+            request_nanos = balancer;
         }
     }
 
@@ -85,8 +86,12 @@ fn measure(rounds: usize) -> Result<Measured> {
     let rows = [
         (FEW, TIME, among_few),
         (MANY, TIME, among_many),
-        (MANY, REQUEST_FRACTION, among_many * 100.0 / call),
-        (MANY, RULES_REQUEST_FRACTION, with_rules * 100.0 / call),
+        (MANY, REQUEST_FRACTION, among_many * 100.0 / request_nanos),
+        (
+            MANY,
+            RULES_REQUEST_FRACTION,
+            with_rules * 100.0 / request_nanos,
+        ),
     ];
     measured.extend(rows.map(|(case, metric, value)| (case.to_owned(), metric, value)));
     Ok(measured)

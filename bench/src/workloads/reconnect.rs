@@ -25,23 +25,32 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let instances = (0..2).map(|number| Instance::for_service(SERVICE, number));
     register_all(&writer, instances, TTL).await?;
     let (leader, _) = cluster.leader().await?;
-    let moved = trial.profile.watchers / REPLICAS;
+    let watchers_per_replica = trial.profile.watchers / REPLICAS;
     let addresses = cluster.addresses();
     let mut open: Vec<Vec<Box<dyn Watcher>>> = Vec::new();
     for (index, address) in addresses.iter().enumerate() {
-        let mut options = cluster.connection_options(moved);
+        let mut options = cluster.connection_options(watchers_per_replica);
         options.addresses = vec![*address];
         let client = cluster.connect_with(&options).await?;
-        open.push(watchers::open(&client, &format!("watcher-{index}"), SERVICE, moved).await?);
+        open.push(
+            watchers::open(
+                &client,
+                &format!("watcher-{index}"),
+                SERVICE,
+                watchers_per_replica,
+            )
+            .await?,
+        );
     }
     cluster.servers[leader].kill();
     let started_at = Instant::now();
-    let mut options = cluster.connection_options(moved);
+    let mut options = cluster.connection_options(watchers_per_replica);
     options.addresses.remove(leader);
     let client = cluster.connect_with(&options).await?;
     let name = format!("watcher-{leader}");
-    let back = watchers::open(&Arc::clone(&client), &name, SERVICE, moved).await?;
+    let reconnected_watchers =
+        watchers::open(&Arc::clone(&client), &name, SERVICE, watchers_per_replica).await?;
     trial.record(CASE, TIME, started_at.elapsed().as_secs_f64());
-    drop((open, back));
+    drop((open, reconnected_watchers));
     Ok(())
 }

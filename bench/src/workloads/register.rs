@@ -16,37 +16,43 @@ pub(super) const CONNECTIONS: usize = 8;
 pub(super) const TTL: Duration = Duration::from_secs(600);
 const IN_FLIGHT: [usize; 3] = [1, 64, 512];
 /// Concurrency for batch registrations.
-const MANY_IN_FLIGHT: usize = 8;
+const BATCHES_IN_FLIGHT: usize = 8;
 /// Concurrency for [`register_all`].
-const PREPARING_IN_FLIGHT: usize = 128;
+const SETUP_IN_FLIGHT: usize = 128;
 
 pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
     let cluster = trial.start(servers).await?;
     let client = cluster.connect(CONNECTIONS).await?;
     let duration = trial.profile.duration;
-    let one = |prefix: String| {
+    let register_one = |prefix: String| {
         let client = client.clone();
         move |worker: usize, number: usize| {
             let (client, instance) = (client.clone(), Instance::new(&prefix, number));
             async move { client.register(worker, &instance, TTL).await.map(drop) }
         }
     };
-    closed_loop(&cluster, 64, duration / 5, one("warm-up".to_owned())).await?;
+    closed_loop(
+        &cluster,
+        64,
+        duration / 5,
+        register_one("warm-up".to_owned()),
+    )
+    .await?;
     for in_flight in IN_FLIGHT {
-        let request = one(format!("one-{in_flight}"));
-        let done = closed_loop(&cluster, in_flight, duration, request).await?;
+        let request = register_one(format!("one-{in_flight}"));
+        let result = closed_loop(&cluster, in_flight, duration, request).await?;
         let case = format!("{}, {in_flight} in flight", replicas(servers));
-        trial.record_loop(&case, &done, 1);
+        trial.record_loop(&case, &result, 1);
     }
-    let many = move |worker: usize, number: usize| {
+    let register_batch = move |worker: usize, number: usize| {
         let numbers = number * PER_SERVICE..(number + 1) * PER_SERVICE;
         let instances: Vec<_> = numbers.map(|index| Instance::new("many", index)).collect();
         let client = client.clone();
         async move { client.register_batch(worker, &instances, TTL).await }
     };
-    let done = closed_loop(&cluster, MANY_IN_FLIGHT, duration, many).await?;
+    let result = closed_loop(&cluster, BATCHES_IN_FLIGHT, duration, register_batch).await?;
     let case = format!("{}, batches of {PER_SERVICE}", replicas(servers));
-    trial.record_loop(&case, &done, PER_SERVICE);
+    trial.record_loop(&case, &result, PER_SERVICE);
     Ok(())
 }
 
@@ -58,7 +64,7 @@ pub(super) async fn register_all(
 ) -> Result<Vec<Lease>> {
     stream::iter(instances.enumerate())
         .map(|(number, instance)| async move { client.register(number, &instance, ttl).await })
-        .buffer_unordered(PREPARING_IN_FLIGHT)
+        .buffer_unordered(SETUP_IN_FLIGHT)
         .try_collect()
         .await
 }

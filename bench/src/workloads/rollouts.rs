@@ -25,7 +25,7 @@ pub(crate) const ADDED_CPU: &str = "added leader CPU (% of a core)";
 const REPLICAS: usize = 3;
 const PER_GROUP: usize = 10;
 /// Registration concurrency during setup.
-const PREPARING_IN_FLIGHT: usize = 16;
+const SETUP_IN_FLIGHT: usize = 16;
 /// How long to wait for a rollout's first analysis results.
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -60,21 +60,25 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
 
     // Warm up until callers have their first views and every instance has request totals.
     sleep(profile.rollout_duration / 6).await;
-    let without = leader_cpu(&cluster, profile.rollout_duration / 3).await?;
+    let baseline_cpu = measure_leader_cpu(&cluster, profile.rollout_duration / 3).await?;
     for service in &services {
         start(&mut client, service, profile.rollout_step).await?;
     }
     wait_until_analyzed(&mut client, &services).await?;
-    let with = leader_cpu(&cluster, profile.rollout_duration).await?;
+    let rollout_cpu = measure_leader_cpu(&cluster, profile.rollout_duration).await?;
     wait_until_analyzed(&mut client, &services).await?;
-    if let Some(ended) = callers.try_join_next() {
-        ended.map_err(Error::other("join a caller task"))??;
+    if let Some(result) = callers.try_join_next() {
+        result.map_err(Error::other("join a caller task"))??;
     }
 
     let case = format!("{} rollouts", services.len());
-    trial.record(&case, "leader CPU without rollouts (% of a core)", without);
-    trial.record(&case, "leader CPU with rollouts (% of a core)", with);
-    trial.record(&case, ADDED_CPU, with - without);
+    trial.record(
+        &case,
+        "leader CPU without rollouts (% of a core)",
+        baseline_cpu,
+    );
+    trial.record(&case, "leader CPU with rollouts (% of a core)", rollout_cpu);
+    trial.record(&case, ADDED_CPU, rollout_cpu - baseline_cpu);
     Ok(())
 }
 
@@ -87,7 +91,7 @@ async fn register(client: &dyn Client, services: &[Service]) -> Result<()> {
         Ok(())
     };
     let registered = stream::iter(0..services.len()).map(register);
-    let registered = registered.buffer_unordered(PREPARING_IN_FLIGHT);
+    let registered = registered.buffer_unordered(SETUP_IN_FLIGHT);
     registered.try_collect().await
 }
 
@@ -147,7 +151,7 @@ async fn is_analyzed(client: &mut RolloutsClient<Channel>, service: &str) -> Res
 }
 
 /// Measures the leader's CPU usage over `duration`, as a percentage of one core.
-async fn leader_cpu(cluster: &Cluster<'_>, duration: Duration) -> Result<f64> {
+async fn measure_leader_cpu(cluster: &Cluster<'_>, duration: Duration) -> Result<f64> {
     let (leader, _) = cluster.leader().await?;
     let process = &cluster.servers[leader];
     let (before, started_at) = (process.total_cpu()?, Instant::now());

@@ -86,20 +86,20 @@ async fn measure(case: &Case, trial: &mut Trial<'_>) -> Result<()> {
         watchers: Watchers::follow(watchers),
     };
     // The first change is an unmeasured warmup.
-    changes.make(1).await?;
+    changes.apply_and_time(1).await?;
 
     let (cpu_before, received_before) = (cluster.cpu(), options.received.load(Relaxed));
-    let mut last_watcher = Vec::new();
+    let mut propagation_ms = Vec::new();
     for number in 0..trial.profile.changes {
         sleep(case.change.pause()).await;
-        last_watcher.push(changes.make(number + 2).await?);
+        propagation_ms.push(changes.apply_and_time(number + 2).await?);
     }
     let count = f64::from(trial.profile.changes);
     let cpu = cluster.cpu().saturating_sub(cpu_before).as_secs_f64() * 1e3;
     let received = (options.received.load(Relaxed) - received_before) as f64;
     let memory = cluster.memory();
     let memory = memory.saturating_sub(memory_before) as f64;
-    trial.record(&case.name, LAST_WATCHER, median(&mut last_watcher));
+    trial.record(&case.name, LAST_WATCHER, median(&mut propagation_ms));
     trial.record(&case.name, CPU, cpu / count);
     let watchers = case.watchers as f64;
     trial.record(&case.name, BYTES, received / count / watchers);
@@ -123,7 +123,7 @@ struct Changes<'a> {
 impl Changes<'_> {
     /// Makes change `number`, counting from 1, and returns the milliseconds it took to reach every
     /// watcher. Weight changes also wait for all acks.
-    async fn make(&mut self, number: u32) -> Result<f64> {
+    async fn apply_and_time(&mut self, number: u32) -> Result<f64> {
         let (case, client, service) = (self.case, &self.client, &self.service);
         let started_at = Instant::now();
         let arrived = async {

@@ -42,7 +42,8 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         } else {
             options.addresses = vec![cluster.addresses_of(0)[1]];
             let channels = Channels::open(&options).await?;
-            let open = |at| xds_watcher::open(channels.get(at), format!("caller-{at}"), SERVICE);
+            let open =
+                |index| xds_watcher::open(channels.get(index), format!("caller-{index}"), SERVICE);
             let opening = stream::iter(0..count).map(open);
             opening.buffer_unordered(OPENING_MAX).try_collect().await?
         };
@@ -51,12 +52,12 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         sleep(pause).await;
 
         let (cpu_before, received_before) = (cluster.cpu(), options.received.load(Relaxed));
-        let mut last_watcher = Vec::new();
+        let mut propagation_ms = Vec::new();
         for number in 1..=trial.profile.changes {
             let started_at = Instant::now();
             writer.shift(SERVICE, 5_000 + 100 * number).await?;
             watchers.wait_for_changes(number.into()).await?;
-            last_watcher.push(started_at.elapsed().as_secs_f64() * 1e3);
+            propagation_ms.push(started_at.elapsed().as_secs_f64() * 1e3);
             sleep(pause).await;
         }
         let changes = f64::from(trial.profile.changes);
@@ -65,7 +66,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         let memory = cluster.memory();
         let memory = memory.saturating_sub(memory_before) as f64;
         let (case, count) = (format!("{count} {kind}"), count as f64);
-        trial.record(&case, LAST_WATCHER, median(&mut last_watcher));
+        trial.record(&case, LAST_WATCHER, median(&mut propagation_ms));
         trial.record(&case, CPU, cpu / changes);
         trial.record(&case, BYTES, received / changes / count);
         trial.record(&case, "memory per caller (B)", memory / count);

@@ -84,7 +84,7 @@ struct Revoked {
 }
 
 /// Maximum number of removed instances to list.
-const INSTANCES_MAX: usize = 10;
+const INSTANCES_SHOWN_MAX: usize = 10;
 
 pub(crate) async fn run(args: &AuthArgs, context: &Context) -> Result<(), CliError> {
     match &args.command {
@@ -93,9 +93,9 @@ pub(crate) async fn run(args: &AuthArgs, context: &Context) -> Result<(), CliErr
         Command::Clients(args) => clients::run(args, context).await,
         Command::Revoked => {
             let revoked = context.admin.revoked().await?;
-            context
-                .output
-                .result(&revoked, |revoked| list(revoked, context.uses_tls))
+            context.output.result(&revoked, |revoked| {
+                render_revocations(revoked, context.uses_tls)
+            })
         }
     }
 }
@@ -119,7 +119,7 @@ async fn revoke(args: &IdentityArgs, force: bool, context: &Context) -> Result<(
         response,
         warnings,
     };
-    context.output.result(&revoked, describe)?;
+    context.output.result(&revoked, render_revocation)?;
     context.output.warnings(&revoked.warnings);
     Ok(())
 }
@@ -192,7 +192,7 @@ fn admin_for(author: &AuthorArgs, context: &Context) -> AdminClient {
         .with_author(&author.actor(), &author.reason)
 }
 
-fn describe(revoked: &Revoked) -> String {
+fn render_revocation(revoked: &Revoked) -> String {
     let Revoked {
         identity, response, ..
     } = revoked;
@@ -201,7 +201,7 @@ fn describe(revoked: &Revoked) -> String {
     }
 
     let mut instances = response.instances.clone();
-    instances.truncate(INSTANCES_MAX);
+    instances.truncate(INSTANCES_SHOWN_MAX);
     let more = (response.instance_count as usize).saturating_sub(instances.len());
     if more > 0 {
         instances.push(format!("and {more} more"));
@@ -216,7 +216,7 @@ fn describe(revoked: &Revoked) -> String {
     )
 }
 
-fn list(revoked: &[Revocation], uses_tls: bool) -> String {
+fn render_revocations(revoked: &[Revocation], uses_tls: bool) -> String {
     let entry = |revocation: &Revocation| {
         let change = revocation.change();
         let author = author(uses_tls, &change.identity, &change.actor, &change.reason);

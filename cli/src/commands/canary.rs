@@ -36,7 +36,7 @@ pub(crate) struct CanaryArgs {
     group: String,
 
     /// Share of traffic, as a percentage with up to two decimals or `even`
-    #[arg(long, default_value = "even", value_parser = share)]
+    #[arg(long, default_value = "even", value_parser = parse_share)]
     share: CanaryShare,
 
     /// Minimum number of ready instances in the group [default: enough capacity for its share]
@@ -70,7 +70,7 @@ pub(crate) async fn run(args: &CanaryArgs, context: &Context) -> Result<(), CliE
     change::shift(context, &args.change, args.retry, &[shift]).await
 }
 
-fn share(text: &str) -> Result<CanaryShare, String> {
+fn parse_share(text: &str) -> Result<CanaryShare, String> {
     if text == "even" {
         return Ok(CanaryShare::Even);
     }
@@ -91,10 +91,14 @@ mod tests {
 
     #[test]
     fn a_share_is_even_or_a_percentage() {
-        assert_eq!(share("even"), Ok(CanaryShare::Even));
-        assert_eq!(share("5%"), Ok(CanaryShare::BasisPoints(500)));
-        assert!(share("0.05").unwrap_err().contains("0.05% or 5%"));
-        assert!(share("half").unwrap_err().ends_with("(or use `even`)"));
-        assert!(share("0%").unwrap_err().contains("rollback"));
+        assert_eq!(parse_share("even"), Ok(CanaryShare::Even));
+        assert_eq!(parse_share("5%"), Ok(CanaryShare::BasisPoints(500)));
+        assert!(parse_share("0.05").unwrap_err().contains("0.05% or 5%"));
+        assert!(
+            parse_share("half")
+                .unwrap_err()
+                .ends_with("(or use `even`)")
+        );
+        assert!(parse_share("0%").unwrap_err().contains("rollback"));
     }
 }

@@ -149,7 +149,7 @@ struct CertificateInfo {
 
 pub(crate) fn run(args: &CertArgs, global: &GlobalArgs, output: Output) -> Result<(), CliError> {
     match &args.command {
-        Command::Cluster(args) => cluster(args, output),
+        Command::Cluster(args) => generate_cluster_certificates(args, output),
         Command::Kubernetes(args) => kubernetes::run(args, output),
         Command::Issue(args) => issue_to_directory(args, output),
         Command::Show(args) => match args.directory.as_deref().or(global.tls_dir()) {
@@ -164,7 +164,7 @@ pub(crate) fn run(args: &CertArgs, global: &GlobalArgs, output: Output) -> Resul
 }
 
 fn issue_to_directory(args: &IssueArgs, output: Output) -> Result<(), CliError> {
-    let authority = Authority::read(&args.ca).map_err(invalid)?;
+    let authority = Authority::read(&args.ca).map_err(invalid_argument_error)?;
     if matches!(args.role, Role::Replica(_)) && args.host.is_empty() {
         let message = format!(
             "{} needs a hostname so that clients can verify it",
@@ -245,9 +245,9 @@ fn check_replacement(
     Ok(previous_role.is_some().then_some(lifetime))
 }
 
-fn cluster(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
+fn generate_cluster_certificates(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
     let ca = args.out.join("ca");
-    let authority = Authority::new().map_err(failed)?;
+    let authority = Authority::new().map_err(failure_error)?;
     authority.write(&ca).map_err(|error| {
         CliError::new(
             ErrorReason::Failed,
@@ -349,7 +349,7 @@ fn show(directory: &Path, output: Output) -> Result<(), CliError> {
 }
 
 fn describe(directory: &Path) -> Result<CertificateInfo, CliError> {
-    let credentials = Credentials::load(directory, GRACE_MAX).map_err(invalid)?;
+    let credentials = Credentials::load(directory, GRACE_MAX).map_err(invalid_argument_error)?;
     let loaded = credentials.current();
     let certificate = loaded.certificate();
     // Custom role mappings are configured on the replicas, so only built-in roles are known here.
@@ -393,10 +393,10 @@ fn user_name() -> String {
     }
 }
 
-fn invalid(error: TlsError) -> CliError {
+fn invalid_argument_error(error: TlsError) -> CliError {
     CliError::new(ErrorReason::InvalidArgument, error.to_string())
 }
 
-fn failed(error: impl std::error::Error) -> CliError {
+fn failure_error(error: impl std::error::Error) -> CliError {
     CliError::new(ErrorReason::Failed, error.to_string())
 }

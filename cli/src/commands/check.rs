@@ -144,7 +144,7 @@ pub(crate) async fn run(args: &CheckArgs, context: &Context) -> Result<(), CliEr
         Some(name) => check_service(admin, args, name, &mut report).await?,
         None => {
             let services = admin.describe_all().await?.services;
-            report.checks.extend(service::alarms(&services));
+            report.checks.extend(service::check_alarms(&services));
         }
     }
     context.output.result(&report, Report::text)?;
@@ -180,15 +180,15 @@ async fn check_service(
 
     let checks = &mut report.checks;
     checks.extend(service::checks(&status, &metrics));
-    checks.extend(service::links(&status));
-    checks.extend(service::alarms(std::slice::from_ref(&status)));
-    checks.extend(service::queries(admin, name).await?);
+    checks.extend(service::check_links(&status));
+    checks.extend(service::check_alarms(std::slice::from_ref(&status)));
+    checks.extend(service::check_queries(admin, name).await?);
 
     report.metrics = metrics.found();
     if args.instance.is_none()
         && let Some(inspected) = &report.metrics
     {
-        checks.extend(service::other_releases(admin, &status, inspected).await?);
+        checks.extend(service::check_other_releases(admin, &status, inspected).await?);
     }
 
     report.rollout = forecast::describe(&status, report.metrics.as_ref());

@@ -112,13 +112,13 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
             let status = admin.cluster_status().await?;
             context.warn_if_stale(status.possibly_stale);
             let changes = status.changes;
-            context
-                .output
-                .result(&changes, |changes| history(changes, context.uses_tls))
+            context.output.result(&changes, |changes| {
+                render_history(changes, context.uses_tls)
+            })
         }
         Command::Add { address, author } => {
             let added = admin_for(author).add_replica(address).await?;
-            context.output.result(&added, added_text)
+            context.output.result(&added, render_added_replica)
         }
         Command::Promote {
             id,
@@ -127,13 +127,13 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
         } => {
             let change = admin_for(author).promote_replica(*id, *replacing).await?;
             context.output.result(&change, |change| {
-                changed_text(*id, "a voter", change.changed, change.members())
+                render_membership_change(*id, "a voter", change.changed, change.members())
             })
         }
         Command::Remove { id, force, author } => {
             let change = admin_for(author).remove_replica(*id, *force).await?;
             context.output.result(&change, |change| {
-                changed_text(*id, "removed", change.changed, change.members())
+                render_membership_change(*id, "removed", change.changed, change.members())
             })
         }
         Command::Readmit {
@@ -147,7 +147,7 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
                 .await
                 .map_err(readmission_error)?;
             context.output.result(&change, |change| {
-                changed_text(*id, "readmitted", change.changed, change.members())
+                render_membership_change(*id, "readmitted", change.changed, change.members())
             })
         }
         Command::Transfer { id } => {
@@ -183,7 +183,7 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
 /// Prints the cluster status, and returns an error if there is no quorum.
 async fn show_status(context: &Context) -> Result<(), CliError> {
     let status = context.admin.cluster_status().await?;
-    context.output.result(&status, screen::text)?;
+    context.output.result(&status, screen::render)?;
 
     if !status.has_quorum {
         return Err(CliError::new(
@@ -196,7 +196,7 @@ async fn show_status(context: &Context) -> Result<(), CliError> {
     Ok(())
 }
 
-fn history(changes: &[ClusterChange], uses_tls: bool) -> String {
+fn render_history(changes: &[ClusterChange], uses_tls: bool) -> String {
     let entry = |change: &ClusterChange| {
         let when = format_age(change.at());
         let author = author(uses_tls, &change.identity, &change.actor, &change.reason);
@@ -221,10 +221,10 @@ fn readmission_error(error: Error) -> CliError {
     }
 }
 
-fn added_text(added: &AddReplicaResponse) -> String {
+fn render_added_replica(added: &AddReplicaResponse) -> String {
     let id = added.id;
     let description = format!("a member at {}", added.address);
-    let mut text = changed_text(id, &description, added.changed, added.members());
+    let mut text = render_membership_change(id, &description, added.changed, added.members());
     if added.members().learners.contains(&id) {
         text.push_str(&format!(
             "to promote it to a voter: trimtab cluster promote {id}\n"
@@ -233,7 +233,12 @@ fn added_text(added: &AddReplicaResponse) -> String {
     text
 }
 
-fn changed_text(id: u64, description: &str, changed: bool, members: &Members) -> String {
+fn render_membership_change(
+    id: u64,
+    description: &str,
+    changed: bool,
+    members: &Members,
+) -> String {
     let already = if changed { "" } else { " already" };
     let ids = |ids: &[u64]| {
         ids.iter()

@@ -53,7 +53,7 @@ const PAUSE_FAST: Duration = Duration::from_secs(1);
 
 /// Default requests per second. Kept low so that a debug build can pass every request through three
 /// services on a single core.
-const RATE: u32 = 120;
+const REQUEST_RATE_DEFAULT: u32 = 120;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -67,7 +67,7 @@ pub(crate) struct DemoArgs {
     keep_running: bool,
 
     /// Total request rate across all callers
-    #[arg(long, value_name = "N", default_value_t = RATE, value_parser = clap::value_parser!(u32).range(4..=100_000))]
+    #[arg(long, value_name = "N", default_value_t = REQUEST_RATE_DEFAULT, value_parser = clap::value_parser!(u32).range(4..=100_000))]
     requests_per_second: u32,
 
     #[command(subcommand)]

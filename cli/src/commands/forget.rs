@@ -66,14 +66,14 @@ pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliE
         match context.admin.forget(chunk, &options).await {
             Ok(names) => forgotten.extend(names),
             Err(error) if forgotten.is_empty() || args.dry_run => {
-                return Err(change::error(error, &options));
+                return Err(change::to_cli_error(error, &options));
             }
             Err(error) => {
-                let done = format!(
+                let hint = format!(
                     "services forgotten before the error: {}",
                     forgotten.join(", ")
                 );
-                return Err(change::error(error, &options).hint(done));
+                return Err(change::to_cli_error(error, &options).hint(hint));
             }
         }
     }
@@ -82,7 +82,7 @@ pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliE
         dry_run: args.dry_run,
         forgotten,
     };
-    context.output.result(&report, text)?;
+    context.output.result(&report, render_report)?;
     if report.forgotten.is_empty() {
         let note = "nothing to forget: no matching services";
         context.output.note(note);
@@ -106,7 +106,7 @@ async fn unused_services(context: &Context, time: Duration) -> Result<Vec<String
         .collect())
 }
 
-fn text(report: &Report) -> String {
+fn render_report(report: &Report) -> String {
     let verb = if report.dry_run { "would be" } else { "is" };
     report
         .forgotten

@@ -30,13 +30,13 @@ pub(crate) struct HistoryArgs {
 pub(crate) async fn run(args: &HistoryArgs, context: &Context) -> Result<(), CliError> {
     let history = context.admin.history(&args.service, args.limit).await?;
     context.warn_if_stale(history.possibly_stale);
-    context
-        .output
-        .result(&history.changes, |changes| text(changes, context.uses_tls))
+    context.output.result(&history.changes, |changes| {
+        render_history(changes, context.uses_tls)
+    })
 }
 
 /// Formats each change as a description, with its age, author and reason on the next line.
-fn text(changes: &[RouteChange], uses_tls: bool) -> String {
+fn render_history(changes: &[RouteChange], uses_tls: bool) -> String {
     let width = changes
         .iter()
         .map(|change| change.revision.to_string().len())
@@ -49,7 +49,7 @@ fn text(changes: &[RouteChange], uses_tls: bool) -> String {
             (before, after) if before == PLACEHOLDER => after,
             (before, after) => format!("{before} -> {after}"),
         };
-        let description = format!("{}: {description}", kind(change));
+        let description = format!("{}: {description}", format_kind(change));
         let when = format_age(change.at());
         let author = author(uses_tls, &change.identity, &change.actor, &change.reason);
 
@@ -61,7 +61,7 @@ fn text(changes: &[RouteChange], uses_tls: bool) -> String {
     changes.iter().map(entry).collect()
 }
 
-fn kind(change: &RouteChange) -> String {
+fn format_kind(change: &RouteChange) -> String {
     match (change.kind(), change.restored_revision) {
         (ChangeKind::Rollback, revision @ 1..) => format!("rollback to {revision}"),
         (ChangeKind::Unspecified, _) => "change".into(),
@@ -97,7 +97,7 @@ mod tests {
             restored_revision: 3,
             ..RouteChange::default()
         };
-        let plain = anstream::adapter::strip_str(&text(&[change], false)).to_string();
+        let plain = anstream::adapter::strip_str(&render_history(&[change], false)).to_string();
         assert_eq!(
             plain,
             "\

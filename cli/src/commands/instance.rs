@@ -89,7 +89,7 @@ pub(crate) async fn run(args: &InstanceArgs, context: &Context) -> Result<(), Cl
 
     let send =
         async |options: &ChangeOptions| context.admin.adjust_instance(&request, options).await;
-    let submitted = change::submit(context, args, send, table).await?;
+    let submitted = change::submit(context, args, send, render_table).await?;
 
     let services = std::slice::from_ref(&request.service);
     let check = async || check_in_effect(context, &request).await;
@@ -129,7 +129,7 @@ async fn check_in_effect(
     Err(CliError::new(ErrorReason::Replaced, message))
 }
 
-fn table(outcome: &AdjustInstanceResponse) -> String {
+fn render_table(outcome: &AdjustInstanceResponse) -> String {
     let Some(instance) = &outcome.instance else {
         return "the instance is not currently registered\n".to_owned();
     };

@@ -126,7 +126,7 @@ pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliE
     if !args.settings.is_any_set() {
         let route = context.admin.route(&args.service).await?;
         context.warn_if_stale(route.possibly_stale);
-        context.output.result(&route, policy_text)?;
+        context.output.result(&route, render_policy)?;
         warn_unsupported(context, &args.service).await;
         return Ok(());
     }
@@ -144,7 +144,7 @@ pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliE
 async fn warn_unsupported(context: &Context, service: &str) {
     let warnings = match context.admin.describe(service).await {
         Ok(status) => {
-            let unsupported = status.unsupported.iter().map(unsupported);
+            let unsupported = status.unsupported.iter().map(format_unsupported_setting);
             unsupported.chain(status.warnings.iter().cloned()).collect()
         }
         Err(error) => vec![format!(
@@ -154,7 +154,7 @@ async fn warn_unsupported(context: &Context, service: &str) {
     context.output.warnings(&warnings);
 }
 
-fn unsupported(found: &UnsupportedSetting) -> String {
+fn format_unsupported_setting(found: &UnsupportedSetting) -> String {
     let UnsupportedSetting {
         setting,
         callers,
@@ -166,7 +166,7 @@ fn unsupported(found: &UnsupportedSetting) -> String {
     format!("{setting} is not supported by {kind}: {reason}. Affected callers ({callers}): {names}")
 }
 
-fn policy_text(current: &GetRouteResponse) -> String {
+fn render_policy(current: &GetRouteResponse) -> String {
     let mut table = Table::new(&["SETTING", "VALUE", "DEFAULT"]);
     let defaults = route::settings(&Policy::default());
     let settings = route::settings(&route::policy(current.route()))
@@ -273,19 +273,19 @@ impl From<BalancingArg> for Balancing {
 impl FromStr for Subset {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        number_or(text, "all").map(Self)
+        parse_number_or_keyword(text, "all").map(Self)
     }
 }
 
 impl FromStr for EjectAfter {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        number_or(text, "off").map(Self)
+        parse_number_or_keyword(text, "off").map(Self)
     }
 }
 
 /// Parses a positive integer, or `keyword` as `None`.
-fn number_or(text: &str, keyword: &str) -> Result<Option<NonZeroU32>, String> {
+fn parse_number_or_keyword(text: &str, keyword: &str) -> Result<Option<NonZeroU32>, String> {
     if text == keyword {
         return Ok(None);
     }

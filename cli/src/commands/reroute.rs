@@ -33,7 +33,7 @@ Examples:
   trimtab reroute catalog cart";
 
 /// Default reason recorded in the history.
-const REASON: &str = "the route was outdated";
+const REASON_DEFAULT: &str = "the route was outdated";
 
 #[derive(Debug, Args)]
 pub(crate) struct RerouteArgs {
@@ -96,7 +96,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
         return Err(CliError::new(ErrorReason::NotReady, message).hint(hint));
     }
 
-    let mut services: Vec<Rerouted> = statuses.iter().filter_map(plan).collect();
+    let mut services: Vec<Rerouted> = statuses.iter().filter_map(plan_reroute).collect();
     let change_result = change_all(args, context, &mut services).await;
 
     let report = Report {
@@ -110,7 +110,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
         );
         return Ok(());
     }
-    context.output.result(&report, text)?;
+    context.output.result(&report, render_report)?;
     // Fail only after printing the report, which shows the services that did change.
     change_result?;
 
@@ -176,7 +176,8 @@ async fn change_route(
         return Err(CliError::new(ErrorReason::Conflict, message));
     }
 
-    // Leaving out an unchanged policy or rule list preserves any settings from a newer release.
+    // A newer registry may store settings that this binary doesn't know about and would drop. To
+    // preserve them, only send the policy and rules if they have changed.
     let changes_policy = new_route.policy != current.route().policy;
     let changes_rules = new_route.rules != current.route().rules;
     let target = ShiftTarget::Weights(new_route.weights_by_group());
@@ -190,17 +191,17 @@ async fn change_route(
 
     let mut options = args.record.options();
     if options.reason.is_empty() {
-        options.reason = REASON.to_owned();
+        options.reason = REASON_DEFAULT.to_owned();
     }
 
     match context.admin.shift(&[shift], &options).await {
         Ok(_) => Ok(()),
-        Err(error) => Err(change::error(error, &options)),
+        Err(error) => Err(change::to_cli_error(error, &options)),
     }
 }
 
 /// Decides how to reroute a service, or returns `None` if its route needs no change.
-fn plan(status: &DescribeResponse) -> Option<Rerouted> {
+fn plan_reroute(status: &DescribeResponse) -> Option<Rerouted> {
     let lost: Vec<&GroupStatus> = status.groups.iter().filter(|group| group.is_lost).collect();
     let is_current = lost.is_empty() && status.reported_route.is_none();
     if is_current || status.gone_for().is_some() {
@@ -261,7 +262,7 @@ fn can_serve(group: &GroupStatus) -> bool {
         )
 }
 
-fn text(report: &Report) -> String {
+fn render_report(report: &Report) -> String {
     let mut table = Table::new(&["SERVICE", "ROUTE", "READY", "RESULT"]);
     let mut choices = String::new();
     for rerouted in &report.services {
@@ -334,7 +335,7 @@ mod tests {
     }
 
     fn result(status: &DescribeResponse) -> Option<Outcome> {
-        plan(status).map(|planned| planned.result)
+        plan_reroute(status).map(|planned| planned.result)
     }
 
     #[test]
@@ -381,9 +382,9 @@ mod tests {
         let several = [("v42", GroupState::Dark), ("v43", GroupState::Dark)];
         let report = Report {
             dry_run: false,
-            services: plan(&service(0, 0, &several)).into_iter().collect(),
+            services: plan_reroute(&service(0, 0, &several)).into_iter().collect(),
         };
-        let plain = anstream::adapter::strip_str(&text(&report)).to_string();
+        let plain = anstream::adapter::strip_str(&render_report(&report)).to_string();
         assert_eq!(
             plain,
             "\

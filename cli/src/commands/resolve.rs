@@ -33,12 +33,12 @@ pub(crate) async fn run(args: &ResolveArgs, context: &Context) -> Result<(), Cli
         .admin
         .resolve(&args.service, args.linearizable)
         .await?;
-    context.output.result(&view, table)?;
+    context.output.result(&view, render_view)?;
     context.warn_if_stale(view.possibly_stale);
     Ok(())
 }
 
-fn table(view: &ServiceView) -> String {
+fn render_view(view: &ServiceView) -> String {
     let mut columns = vec![
         "INSTANCE",
         "GROUP",

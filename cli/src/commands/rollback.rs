@@ -53,7 +53,7 @@ pub(crate) struct RollbackArgs {
 }
 
 pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), CliError> {
-    let mut targets = targets(args)?;
+    let mut targets = parse_targets(args)?;
     let services: Vec<String> = targets
         .iter()
         .map(|target| target.service.clone())
@@ -79,10 +79,10 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
         }
         Ok(outcome)
     };
-    let result = change::routes(context, &args.change, &services, send).await;
+    let result = change::submit_route_change(context, &args.change, &services, send).await;
 
-    // Report in-flight requests even if the wait timed out, since a hung caller is likely to have
-    // the most.
+    // A hung caller makes the wait time out, and is also likely to have requests in flight to the
+    // rolled-back group. Report in-flight requests after a timeout too.
     let is_applied = match &result {
         Ok(()) => true,
         Err(error) => error.reason() == ErrorReason::WaitTimeout,
@@ -110,7 +110,7 @@ async fn warn_in_flight_requests(context: &Context, services: &[String]) {
     }
 }
 
-fn targets(args: &RollbackArgs) -> Result<Vec<RollbackTarget>, CliError> {
+fn parse_targets(args: &RollbackArgs) -> Result<Vec<RollbackTarget>, CliError> {
     let undo = match (args.step, args.to) {
         (true, _) => Some(Undo::LastChange),
         (false, Some(revision)) => Some(Undo::Since(revision)),

@@ -80,12 +80,12 @@ pub(crate) async fn run(args: &RulesArgs, context: &Context) -> Result<(), CliEr
     if condition.is_none() && !args.clear {
         let route = context.admin.route(&args.service).await?;
         context.warn_if_stale(route.possibly_stale);
-        return context.output.result(&route, rules_text);
+        return context.output.result(&route, render_rules);
     }
 
     let edit = |current: &Route| {
         let rules = match &condition {
-            Some(condition) => args.edited(current.rules.clone(), condition),
+            Some(condition) => args.apply_edit(current.rules.clone(), condition),
             None => Vec::new(),
         };
 
@@ -105,7 +105,7 @@ pub(crate) async fn run(args: &RulesArgs, context: &Context) -> Result<(), CliEr
     change::edit(context, &args.change, &args.service, args.retry, edit).await
 }
 
-fn rules_text(current: &GetRouteResponse) -> String {
+fn render_rules(current: &GetRouteResponse) -> String {
     let service = &current.service;
     let route = current.route();
     let others = if route.rules.is_empty() {
@@ -134,7 +134,7 @@ impl RulesArgs {
     }
 
     /// Returns `rules` with the rule for `condition` added, replaced or removed.
-    fn edited(&self, mut rules: Vec<Rule>, condition: &Condition) -> Vec<Rule> {
+    fn apply_edit(&self, mut rules: Vec<Rule>, condition: &Condition) -> Vec<Rule> {
         let is_same = |rule: &Rule| rule.condition.as_ref() == Some(condition);
         let position = rules.iter().position(is_same).unwrap_or(rules.len());
         rules.retain(|rule| !is_same(rule));

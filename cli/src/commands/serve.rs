@@ -80,7 +80,7 @@ pub(crate) async fn run(
     logging::start(LOG_DEFAULT, command.log_format)?;
 
     let invalid = |error: &dyn std::error::Error| {
-        CliError::new(ErrorReason::InvalidArgument, with_causes(error))
+        CliError::new(ErrorReason::InvalidArgument, format_with_causes(error))
     };
     let settings = ServeArgs {
         tls: global.tls_dir().map(Into::into),
@@ -94,7 +94,7 @@ pub(crate) async fn run(
     let mut stop = pin!(async {
         tokio::select! {
             () = stop_signal => Ok(()),
-            () = closed(&mut stdin) => Ok(()),
+            () = wait_for_stdin_close(&mut stdin) => Ok(()),
         }
     });
 
@@ -111,8 +111,9 @@ async fn run_replica(
     mut stop: Pin<&mut impl Future<Output = io::Result<()>>>,
     output: Output,
 ) -> Result<bool, CliError> {
-    let failed =
-        |error: &dyn std::error::Error| CliError::new(ErrorReason::Failed, with_causes(error));
+    let failed = |error: &dyn std::error::Error| {
+        CliError::new(ErrorReason::Failed, format_with_causes(error))
+    };
     let replica = config.id.0;
     let data_dir = config.data_dir.display().to_string();
 
@@ -175,7 +176,7 @@ async fn serve(node: &Node, ready: &Ready, output: Output) -> Result<(), CliErro
 }
 
 /// Resolves when stdin closes. Never resolves without `--until-stdin-closes`.
-async fn closed(stdin: &mut Option<mpsc::Receiver<String>>) {
+async fn wait_for_stdin_close(stdin: &mut Option<mpsc::Receiver<String>>) {
     match stdin {
         Some(lines) => while lines.recv().await.is_some() {},
         None => std::future::pending().await,
@@ -183,15 +184,15 @@ async fn closed(stdin: &mut Option<mpsc::Receiver<String>>) {
 }
 
 /// Formats an error and its causes as one line.
-fn with_causes(error: &dyn std::error::Error) -> String {
+fn format_with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let more = error.to_string();
+        let cause_text = error.to_string();
         // Some errors already include their cause in their own text.
-        if !text.contains(&more) {
+        if !text.contains(&cause_text) {
             text.push_str(": ");
-            text.push_str(&more);
+            text.push_str(&cause_text);
         }
         cause = error.source();
     }

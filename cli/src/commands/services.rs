@@ -14,12 +14,12 @@ Examples:
 
 pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     let list = context.admin.list_services().await?;
-    context.output.result(&list, table)?;
+    context.output.result(&list, render_table)?;
     context.warn_if_stale(list.possibly_stale);
     Ok(())
 }
 
-fn table(list: &ListServicesResponse) -> String {
+fn render_table(list: &ListServicesResponse) -> String {
     let mut table = Table::new(&["SERVICE", ">GROUPS", ">INSTANCES", ">READY", ">REVISION"]);
     for service in &list.services {
         table.row([

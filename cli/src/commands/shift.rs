@@ -53,18 +53,21 @@ pub(crate) async fn run(args: &ShiftArgs, context: &Context) -> Result<(), CliEr
     let shift = ServiceShift {
         expected_route_revision: args.change.expected_revision(&args.service)?,
         min_ready: args.min_ready,
-        ..ServiceShift::new(&args.service, ShiftTarget::Weights(weights(&args.weights)?))
+        ..ServiceShift::new(
+            &args.service,
+            ShiftTarget::Weights(shares_to_weights(&args.weights)?),
+        )
     };
     change::shift(context, &args.change, args.retry, &[shift]).await
 }
 
 /// Converts shares to basis points, checking that groups are unique and the total is 100%.
-fn weights(shares: &[GroupShare]) -> Result<BTreeMap<String, u32>, CliError> {
+fn shares_to_weights(shares: &[GroupShare]) -> Result<BTreeMap<String, u32>, CliError> {
     let invalid = |message: String| CliError::new(ErrorReason::InvalidArgument, message);
     let mut weights = BTreeMap::new();
     for GroupShare { group, share } in shares {
-        let earlier = weights.insert(group.clone(), share.basis_points());
-        if earlier.is_some() {
+        let previous_weight = weights.insert(group.clone(), share.basis_points());
+        if previous_weight.is_some() {
             return Err(invalid(format!("group {group} is listed twice")));
         }
     }
@@ -100,7 +103,7 @@ mod tests {
 
     fn read(texts: &[&str]) -> Result<BTreeMap<String, u32>, CliError> {
         let shares: Result<Vec<_>, _> = texts.iter().map(|text| text.parse()).collect();
-        weights(&shares.unwrap())
+        shares_to_weights(&shares.unwrap())
     }
 
     #[test]

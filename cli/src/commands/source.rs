@@ -89,6 +89,7 @@ struct SourceChangeArgs {
     request_id: RequestIdArgs,
 }
 
+/// Parses `SOURCE/NAMESPACE` or a link's name into a `(source, namespace)` pair.
 fn parse_namespace(text: &str) -> Result<(String, String), &'static str> {
     match text.split_once('/') {
         Some((source, namespace)) => Ok((source.to_owned(), namespace.to_owned())),
@@ -124,7 +125,11 @@ impl SourceChangeArgs {
 pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliError> {
     let admin = &context.admin;
     let (options, response, subject) = match &args.command {
-        Command::List => return context.output.result(&admin.sources().await?, list),
+        Command::List => {
+            return context
+                .output
+                .result(&admin.sources().await?, render_sources);
+        }
         Command::Allow(args) => {
             let options = args.change.options(false);
             let response = admin.allow_source(&args.message(), &options).await;
@@ -162,17 +167,17 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
         }
     };
 
-    let response = response.map_err(|error| change::error(error, &options))?;
+    let response = response.map_err(|error| change::to_cli_error(error, &options))?;
     context
         .output
-        .result(&response, |response| summary(&subject, response))?;
+        .result(&response, |response| render_change(&subject, response))?;
     if response.dry_run {
         context.output.note(change::DRY_RUN);
     }
     Ok(())
 }
 
-fn summary(subject: &str, response: &SourceChange) -> String {
+fn render_change(subject: &str, response: &SourceChange) -> String {
     match (response.changed, response.removed) {
         (false, _) => format!("{subject} (unchanged)\n"),
         (true, 0) => format!("{subject}\n"),
@@ -184,9 +189,9 @@ fn summary(subject: &str, response: &SourceChange) -> String {
     }
 }
 
-fn list(response: &ListSourcesResponse) -> String {
+fn render_sources(response: &ListSourcesResponse) -> String {
     source_table(&response.sources)
-        + &problems(&response.sources)
+        + &render_problems(&response.sources)
         + &allowed_table(&response.allowed)
 }
 
@@ -200,7 +205,7 @@ fn source_table(sources: &[SourceStatus]) -> String {
         table.row([
             source.name.clone().into(),
             source.instances.to_string().into(),
-            current_as_of(source).into(),
+            format_data_age(source).into(),
             or_dash(source.active.clone()).into(),
             or_dash(source.standby.join(", ")).into(),
         ]);
@@ -209,7 +214,7 @@ fn source_table(sources: &[SourceStatus]) -> String {
 }
 
 /// Lists the sources and namespaces whose instances may be stale.
-fn problems(sources: &[SourceStatus]) -> String {
+fn render_problems(sources: &[SourceStatus]) -> String {
     let mut text = String::new();
     for source in sources.iter().filter(|source| !source.problem.is_empty()) {
         let SourceStatus { name, problem, .. } = source;
@@ -256,7 +261,7 @@ fn allowed_table(allowed: &[AllowedNamespace]) -> String {
 ///
 /// For a disconnected source, this is a lower bound, because a new leader doesn't know how long the
 /// source was down before the election.
-fn current_as_of(source: &SourceStatus) -> String {
+fn format_data_age(source: &SourceStatus) -> String {
     let age = format_seconds(source.stale_for().unwrap_or_default());
     if source.active.is_empty() {
         format!("at least {age} ago")

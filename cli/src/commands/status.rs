@@ -93,7 +93,7 @@ async fn fetch(args: &StatusArgs, admin: &AdminClient) -> Result<StatusReport, E
 impl StatusReport {
     fn text(&self, all: bool, uses_tls: bool) -> String {
         match self {
-            Self::Service(status) => service::text(status, all, uses_tls),
+            Self::Service(status) => service::render(status, all, uses_tls),
             Self::All(listing) => listing.text(),
         }
     }

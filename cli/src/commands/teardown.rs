@@ -115,15 +115,15 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
     };
 
     let started = Instant::now();
-    let mut waited = Duration::ZERO;
+    let mut time_to_accept = Duration::ZERO;
     let send = async |options: &ChangeOptions| {
         let outcome = send_when_unused(args, context, &request, options).await;
         context.output.clear_progress();
-        waited = started.elapsed();
+        time_to_accept = started.elapsed();
         outcome
     };
     let submitted = change::submit(context, &args.change, send, |outcome| {
-        summary(args, outcome)
+        render_summary(args, outcome)
     })
     .await?;
 
@@ -131,7 +131,8 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
     if !submitted.should_wait || groups.is_empty() {
         return Ok(());
     }
-    let retirement = wait_for_retirement(args, groups, context, submitted.sent_at, waited).await?;
+    let retirement =
+        wait_for_retirement(args, groups, context, submitted.sent_at, time_to_accept).await?;
     retirement.finish(&groups.join(" + "), context)
 }
 
@@ -161,7 +162,7 @@ async fn send_when_unused(
             is_first_rejection = false;
             context.output.log_progress(&format!("waiting: {reason}"));
             extra_wait =
-                extra_wait.saturating_add(slowest_confirmation(context, &args.service).await);
+                extra_wait.saturating_add(fetch_longest_ack_delay(context, &args.service).await);
         }
         context.output.progress("the old release is still in use");
         sleep(RETRY_INTERVAL).await;
@@ -169,7 +170,7 @@ async fn send_when_unused(
 }
 
 /// Returns the longest that any of the service's third-party callers may take to ack a route.
-async fn slowest_confirmation(context: &Context, service: &str) -> Duration {
+async fn fetch_longest_ack_delay(context: &Context, service: &str) -> Duration {
     // The result only extends a timeout, so it's safe to default to zero on error.
     let status = context.admin.describe(service).await.unwrap_or_default();
     let seconds = status
@@ -184,27 +185,28 @@ async fn slowest_confirmation(context: &Context, service: &str) -> Duration {
 /// Waits until `groups` are deleted, only idle Pods and Eureka instances remain, or the command
 /// times out.
 ///
-/// `waited` is how long it took for the registry to accept the teardown.
+/// `time_to_accept` is how long it took for the registry to accept the teardown.
 async fn wait_for_retirement(
     args: &TeardownArgs,
     groups: &[String],
     context: &Context,
     sent_at: Instant,
-    waited: Duration,
+    time_to_accept: Duration,
 ) -> Result<Retirement, CliError> {
     let mut remaining = Vec::new();
     let mut complete = false;
     let mut in_flight = 0;
-    let extra_wait = waited.saturating_add(args.end_streams_after.unwrap_or_default());
+    let extra_wait = time_to_accept.saturating_add(args.end_streams_after.unwrap_or_default());
     let time_left = || context.remaining_wait_with_extra(extra_wait);
 
     loop {
         match context.admin.describe(&args.service).await {
-            // Ignore leaderless replicas. One that hasn't heard of the group yet would make it
-            // appear deleted.
+            // A leaderless replica may not know about the group yet, which would make the group
+            // appear deleted. Ignore its response.
             Ok(status) if status.possibly_stale => {}
             Ok(status) => {
-                // A supervisor can revive a group right after it's removed.
+                // If a process manager restarts an instance after its group is removed, the group
+                // reappears as `TornDown`. Count such a group as gone.
                 let mut remaining_groups = status.groups;
                 remaining_groups.retain(|group| {
                     groups.contains(&group.name) && group.state() != GroupState::TornDown
@@ -222,7 +224,7 @@ async fn wait_for_retirement(
                         .any(|group| group.name == detail.instance().group)
                 });
 
-                let has_passed = |time| sent_at.elapsed() >= waited.saturating_add(time);
+                let has_passed = |time| sent_at.elapsed() >= time_to_accept.saturating_add(time);
                 let is_unused = in_flight == 0 || args.end_streams_after.is_some_and(has_passed);
                 let cannot_be_stopped = remaining
                     .iter()
@@ -326,7 +328,7 @@ fn delete_commands(remaining: &[InstanceDetail]) -> String {
     lines.into_iter().collect()
 }
 
-fn summary(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
+fn render_summary(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
     if outcome.groups.is_empty() {
         return format!("nothing to tear down in {}\n", args.service);
     }

@@ -52,11 +52,11 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
     let mut possibly_stale = false;
 
     loop {
-        let is_done = context.remaining_wait().is_zero();
+        let has_timed_out = context.remaining_wait().is_zero();
         let linearizable = false;
         match context.admin.resolve(&args.service, linearizable).await {
             Ok(view) => {
-                ready = Some(ready_in(&view, &args.group));
+                ready = Some(count_ready_instances(&view, &args.group));
                 possibly_stale = view.possibly_stale;
             }
             Err(Error::NotFound(_)) => {
@@ -66,7 +66,7 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
             Err(error) if !error.is_transient() => return Err(error.into()),
             // No replica ever responded. Prefer the earlier error, since the final attempt may
             // simply have hit the deadline.
-            Err(error) if is_done && ready.is_none() => {
+            Err(error) if has_timed_out && ready.is_none() => {
                 return Err(last_error.unwrap_or(error).into());
             }
             Err(error) => last_error = Some(error),
@@ -86,7 +86,7 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
             context.warn_if_stale(possibly_stale);
             return output.result(&readiness, |_| format!("{summary}\n"));
         }
-        if is_done {
+        if has_timed_out {
             output.clear_progress();
             context.warn_if_stale(possibly_stale);
             let after = format_duration(started.elapsed());
@@ -103,7 +103,7 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
     }
 }
 
-fn ready_in(view: &ServiceView, group: &str) -> u32 {
+fn count_ready_instances(view: &ServiceView, group: &str) -> u32 {
     view.instances
         .iter()
         .filter(|instance| instance.group == group && instance.status() == InstanceStatus::Ready)

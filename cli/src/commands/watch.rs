@@ -33,7 +33,7 @@ pub(crate) async fn run(args: &WatchArgs, context: &Context) -> Result<(), CliEr
     loop {
         match watch.next().await {
             Ok(event) => {
-                context.output.line(&event, line)?;
+                context.output.line(&event, format_event)?;
                 has_warned = false;
             }
             // Without `--timeout`, keep retrying indefinitely and warn once per outage.
@@ -48,9 +48,9 @@ pub(crate) async fn run(args: &WatchArgs, context: &Context) -> Result<(), CliEr
     }
 }
 
-fn line(event: &WatchEvent) -> String {
+fn format_event(event: &WatchEvent) -> String {
     match event {
-        WatchEvent::View(view) => view_line(view),
+        WatchEvent::View(view) => format_view(view),
         WatchEvent::Absent { service, revision } => {
             format!("{revision}  {service} is not registered\n")
         }
@@ -63,7 +63,7 @@ fn line(event: &WatchEvent) -> String {
     }
 }
 
-fn view_line(view: &ServiceView) -> String {
+fn format_view(view: &ServiceView) -> String {
     let ready: Vec<String> = view
         .groups
         .iter()

@@ -65,7 +65,7 @@ struct BootstrapArgs {
     node: Option<String>,
     /// Service and release that the client belongs to, used to trace failures to their cause
     /// [default: the service in its certificate]
-    #[arg(long, value_name = "SERVICE[/GROUP]", value_parser = part_of)]
+    #[arg(long, value_name = "SERVICE[/GROUP]", value_parser = parse_part_of)]
     part_of: Option<String>,
     /// Zone that the client runs in
     #[arg(long, value_name = "ZONE", default_value = "")]
@@ -91,7 +91,7 @@ struct Node<'a> {
 }
 
 /// Validates `--part-of` locally, because the registry silently ignores invalid values.
-fn part_of(text: &str) -> Result<String, &'static str> {
+fn parse_part_of(text: &str) -> Result<String, &'static str> {
     let is_name = |name: &str| {
         let punctuation = ['.', '_', '-'];
         (1..=63).contains(&name.len())

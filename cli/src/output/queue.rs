@@ -25,7 +25,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) static STDOUT: OnceLock<Arc<Queue>> = OnceLock::new();
 pub(super) static STDERR: OnceLock<Arc<Queue>> = OnceLock::new();
 
-static DROPPED: LazyLock<Arc<AtomicU64>> = LazyLock::new(Arc::default);
+static DROPPED_LINES: LazyLock<Arc<AtomicU64>> = LazyLock::new(Arc::default);
 
 /// Makes all subsequent output non-blocking. Must be called at most once.
 ///
@@ -49,7 +49,7 @@ pub(crate) fn flush() {
 
 /// Returns the process-wide counter of dropped lines.
 pub(crate) fn dropped_lines() -> Arc<AtomicU64> {
-    Arc::clone(&DROPPED)
+    Arc::clone(&DROPPED_LINES)
 }
 
 /// Pending output for one stream.
@@ -89,7 +89,7 @@ impl Queue {
         let batch = &mut self.lock().batch;
         if batch.bytes >= QUEUED_BYTES_MAX {
             batch.dropped += 1;
-            DROPPED.fetch_add(1, Ordering::Relaxed);
+            DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
             return;
         }
         batch.bytes += line.len();
@@ -109,18 +109,20 @@ impl Queue {
         // Write each line in a single call, so it doesn't interleave with other writers on the same
         // pipe.
         let mut write = |line: &[u8]| stream.write_all(line).and_then(|()| stream.flush());
-        let mut unreported = 0;
+        let mut unreported_drops = 0;
         loop {
             let batch = self.next_batch();
-            unreported += batch.dropped;
+            unreported_drops += batch.dropped;
             for line in batch.lines {
                 if write(&line).is_err() {
-                    unreported += 1;
-                    DROPPED.fetch_add(1, Ordering::Relaxed);
+                    unreported_drops += 1;
+                    DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
                 }
             }
-            if unreported > 0 && write(dropped_line(unreported, is_json).as_bytes()).is_ok() {
-                unreported = 0;
+            if unreported_drops > 0
+                && write(format_drop_warning(unreported_drops, is_json).as_bytes()).is_ok()
+            {
+                unreported_drops = 0;
             }
         }
     }
@@ -141,7 +143,7 @@ impl Queue {
     }
 }
 
-fn dropped_line(count: u64, is_json: bool) -> String {
+fn format_drop_warning(count: u64, is_json: bool) -> String {
     let warning = format!("output was blocked or unwritable; lines dropped: {count}");
     if is_json {
         format!("{}\n", json!({ "warning": warning, "dropped": count }))

@@ -33,12 +33,15 @@ pub(crate) fn settings(policy: &Policy) -> [(&'static str, String); 8] {
     };
     [
         ("balancing", policy.balancing.to_string()),
-        ("prefer-zone", on_off(policy.prefer_zone)),
-        ("subset-size", subset(policy.subset_size)),
+        ("prefer-zone", format_on_off(policy.prefer_zone)),
+        ("subset-size", format_subset_size(policy.subset_size)),
         ("slow-start", duration_or_off(policy.slow_start)),
         ("eject-after", eject_after),
         ("max-ejected", format!("{}%", outliers.max_ejected_percent)),
-        ("ejection-time", exact_duration(outliers.base_ejection)),
+        (
+            "ejection-time",
+            format_exact_duration(outliers.base_ejection),
+        ),
         ("fallback", policy.fallback.to_string()),
     ]
 }
@@ -118,23 +121,23 @@ pub(crate) fn route_line(route: &Route) -> String {
     shares.join(", ")
 }
 
-fn on_off(on: bool) -> String {
+fn format_on_off(on: bool) -> String {
     if on { "on" } else { "off" }.to_owned()
 }
 
-fn subset(size: Option<NonZeroU32>) -> String {
+fn format_subset_size(size: Option<NonZeroU32>) -> String {
     size.map_or("all".to_owned(), |size| size.to_string())
 }
 
 fn duration_or_off(duration: Duration) -> String {
     match duration {
         Duration::ZERO => "off".to_owned(),
-        some => exact_duration(some),
+        some => format_exact_duration(some),
     }
 }
 
 /// Formats a duration without rounding, in a form that flags accept.
-fn exact_duration(duration: Duration) -> String {
+fn format_exact_duration(duration: Duration) -> String {
     humantime::format_duration(duration)
         .to_string()
         .replace(' ', "")

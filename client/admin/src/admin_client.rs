@@ -262,8 +262,8 @@ impl AdminClient {
     pub fn acks(&self, services: &[String], revision: u64) -> Acks {
         Acks::new(
             self.cluster.clone(),
-            // Keep the timeout short, because an unresponsive replica uses up half of it before the
-            // stream fails over.
+            // An unresponsive replica uses up half of the timeout before the stream fails over, so
+            // keep the timeout short.
             self.timeout().min(DEFAULT_TIMEOUT),
             services.to_vec(),
             revision,

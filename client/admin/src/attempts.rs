@@ -99,7 +99,7 @@ impl AdminClient {
 
     /// Fetches the current revision, for use as `started_at_revision` in requests that don't take
     /// [`ChangeOptions`].
-    pub(crate) async fn start_revision(
+    pub(crate) async fn fetch_revision(
         &self,
         request: &'static str,
         timeout: Duration,

@@ -10,8 +10,8 @@ use trimtab_proto::v1 as wire;
 
 use crate::AdminClient;
 
-/// How long to look for a fresh response after a stale one. This is short because the search can't
-/// succeed without a quorum, and the user is waiting.
+/// How long to try other replicas after a stale response. If the cluster has lost its quorum, every
+/// response will be stale, so this is short to avoid keeping the user waiting.
 const FRESH_READ_TIMEOUT: Duration = Duration::from_secs(2);
 const STALE_RETRIES_MAX: usize = 4;
 
@@ -79,7 +79,7 @@ impl AdminClient {
                 Ok(next) => (response, connection) = next,
                 // `NotFound` is authoritative, because only replicas with a leader return it.
                 Err(error @ Error::NotFound(_)) => return Err(error),
-                // A stale response is more useful than any other error.
+                // For any other error, return the stale response that we already have.
                 Err(_) => break,
             }
         }

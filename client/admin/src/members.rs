@@ -32,7 +32,7 @@ impl AdminClient {
         let request = wire::AddReplicaRequest {
             address: address.to_owned(),
             started_at_revision: Some(
-                self.start_revision("AddReplica", MEMBERSHIP_TIMEOUT)
+                self.fetch_revision("AddReplica", MEMBERSHIP_TIMEOUT)
                     .await?,
             ),
             actor,
@@ -69,7 +69,7 @@ impl AdminClient {
             id,
             replacing,
             started_at_revision: Some(
-                self.start_revision("PromoteReplica", MEMBERSHIP_TIMEOUT)
+                self.fetch_revision("PromoteReplica", MEMBERSHIP_TIMEOUT)
                     .await?,
             ),
             actor,
@@ -110,7 +110,7 @@ impl AdminClient {
             id,
             force,
             started_at_revision: Some(
-                self.start_revision("RemoveReplica", MEMBERSHIP_TIMEOUT)
+                self.fetch_revision("RemoveReplica", MEMBERSHIP_TIMEOUT)
                     .await?,
             ),
             actor,
@@ -146,7 +146,7 @@ impl AdminClient {
             id,
             address: address.unwrap_or_default().to_owned(),
             started_at_revision: Some(
-                self.start_revision("ReadmitReplica", MEMBERSHIP_TIMEOUT)
+                self.fetch_revision("ReadmitReplica", MEMBERSHIP_TIMEOUT)
                     .await?,
             ),
             actor,

@@ -54,7 +54,7 @@ impl FromStr for Percent {
     /// Fails on any other input. Numbers between 0 and 1 require a `%`, because they could
     /// otherwise be fractions.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match basis_points(text) {
+        match parse_basis_points(text) {
             Some(basis_points @ 1..100) if !text.ends_with('%') => {
                 let percent = Self { basis_points };
                 let fraction = Self::from_basis_points(basis_points * 100);
@@ -71,7 +71,7 @@ impl FromStr for Percent {
 }
 
 /// Parses a percentage using integer arithmetic, so that 0.07% is exactly 7 basis points.
-fn basis_points(text: &str) -> Option<u32> {
+fn parse_basis_points(text: &str) -> Option<u32> {
     let number = text.strip_suffix('%').unwrap_or(text).trim();
     let (whole, decimals) = number.split_once('.').unwrap_or((number, "0"));
     let all_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());

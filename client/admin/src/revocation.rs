@@ -18,7 +18,7 @@ impl AdminClient {
     /// also fails if a service would be left with no ready instances. See also the [common
     /// errors](AdminClient#errors).
     pub async fn revoke(&self, identity: &str, force: bool) -> Result<wire::RevokeResponse, Error> {
-        self.set_revoked(identity, false, force).await
+        self.update_revocation(identity, false, force).await
     }
 
     /// Restores a revoked identity. Returns `false` if it wasn't revoked.
@@ -26,10 +26,10 @@ impl AdminClient {
     /// # Errors
     /// See the [common errors](AdminClient#errors).
     pub async fn restore(&self, identity: &str) -> Result<bool, Error> {
-        Ok(self.set_revoked(identity, true, false).await?.changed)
+        Ok(self.update_revocation(identity, true, false).await?.changed)
     }
 
-    async fn set_revoked(
+    async fn update_revocation(
         &self,
         identity: &str,
         restore: bool,
@@ -42,7 +42,7 @@ impl AdminClient {
             actor,
             reason,
             force,
-            started_at_revision: Some(self.start_revision("Revoke", self.change_timeout).await?),
+            started_at_revision: Some(self.fetch_revision("Revoke", self.change_timeout).await?),
         };
 
         let timeout = self.remaining_timeout("Revoke", self.change_timeout)?;

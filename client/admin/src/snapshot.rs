@@ -17,6 +17,7 @@ pub(crate) const REQUEST: &str = "SaveSnapshot";
 /// Per-chunk timeout. Encoding a very large state can take several seconds.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Maximum snapshot file size: 1 GiB of state, plus 1 MiB of headroom.
 const FILE_BYTES_MAX: u64 = (1 << 30) + (1 << 20);
 
 /// A snapshot download, streamed in chunks.
@@ -70,12 +71,12 @@ impl SnapshotDownload {
             })?
             .map_err(|status| Error::from_status(REQUEST, status))?;
         self.verifier
-            .take(response.and_then(|response| response.part))
+            .verify_part(response.and_then(|response| response.part))
     }
 }
 
 impl Verifier {
-    fn take(&mut self, part: Option<Part>) -> Result<Option<Bytes>, Error> {
+    fn verify_part(&mut self, part: Option<Part>) -> Result<Option<Bytes>, Error> {
         match part {
             Some(Part::Chunk(chunk)) => {
                 self.length += chunk.len() as u64;
@@ -85,12 +86,12 @@ impl Verifier {
                 self.checksum.update(&chunk);
                 Ok(Some(chunk))
             }
-            Some(Part::End(end)) => self.end(&end).map(|()| None),
+            Some(Part::End(end)) => self.verify_end(&end).map(|()| None),
             None => Err(malformed("unexpected end of stream")),
         }
     }
 
-    fn end(&mut self, end: &wire::SnapshotEnd) -> Result<(), Error> {
+    fn verify_end(&mut self, end: &wire::SnapshotEnd) -> Result<(), Error> {
         let found = self.length;
         if end.length != found {
             let expected = end.length;
@@ -125,12 +126,14 @@ mod tests {
         let mut verifier = Verifier::default();
         for chunk in chunks {
             let chunk = Bytes::from_static(chunk.as_bytes());
-            let taken = verifier.take(Some(Part::Chunk(chunk.clone())));
-            assert_eq!(taken.unwrap(), Some(chunk));
+            let result = verifier.verify_part(Some(Part::Chunk(chunk.clone())));
+            assert_eq!(result.unwrap(), Some(chunk));
         }
-        let taken = verifier.take(last).map_err(|error| error.to_string());
-        assert_eq!(verifier.is_complete, taken.is_ok());
-        taken
+        let result = verifier
+            .verify_part(last)
+            .map_err(|error| error.to_string());
+        assert_eq!(verifier.is_complete, result.is_ok());
+        result
     }
 
     #[test]
@@ -152,7 +155,7 @@ mod tests {
             length: FILE_BYTES_MAX,
             ..Verifier::default()
         };
-        let more = verifier.take(Some(Part::Chunk(Bytes::from_static(b"x"))));
+        let more = verifier.verify_part(Some(Part::Chunk(Bytes::from_static(b"x"))));
         assert!(
             more.unwrap_err()
                 .to_string()

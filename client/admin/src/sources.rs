@@ -29,7 +29,8 @@ impl AdminClient {
         namespace: &wire::AllowedNamespace,
         options: &ChangeOptions,
     ) -> Result<wire::SourceChange, Error> {
-        self.set_allowed(namespace, false, options).await
+        self.update_namespace_access(namespace, false, options)
+            .await
     }
 
     /// Removes a namespace's instances from a service and blocks it from registering new ones.
@@ -42,7 +43,7 @@ impl AdminClient {
         namespace: &wire::AllowedNamespace,
         options: &ChangeOptions,
     ) -> Result<wire::SourceChange, Error> {
-        self.set_allowed(namespace, true, options).await
+        self.update_namespace_access(namespace, true, options).await
     }
 
     /// Removes all of a source's instances, or only those in `namespace`.
@@ -69,7 +70,7 @@ impl AdminClient {
         .map(|response| response.change.unwrap_or_default())
     }
 
-    async fn set_allowed(
+    async fn update_namespace_access(
         &self,
         namespace: &wire::AllowedNamespace,
         deny: bool,

@@ -24,7 +24,7 @@ pub(crate) fn discovery(channel: ReplicaChannel) -> DiscoveryClient<ReplicaChann
     DiscoveryClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// Keeps the default message size limit, because cluster responses are small.
+/// Creates a cluster stub. Its responses are small, so it keeps the default message size limit.
 pub(crate) fn cluster(channel: ReplicaChannel) -> ClusterClient<ReplicaChannel> {
     ClusterClient::new(channel)
 }

@@ -257,10 +257,11 @@ impl ServiceWatch {
         let possibly_stale = response.possibly_stale;
         match response.kind {
             Some(ResponseKind::Welcome(welcome)) => {
-                let before = std::mem::replace(&mut self.cluster_id, welcome.cluster_id);
+                let previous_cluster_id =
+                    std::mem::replace(&mut self.cluster_id, welcome.cluster_id);
                 // Revisions aren't comparable across clusters, so reset and resubscribe to get a
                 // full view.
-                if before != 0 && before != welcome.cluster_id {
+                if previous_cluster_id != 0 && previous_cluster_id != welcome.cluster_id {
                     self.known = KnownState::default();
                     self.acked_revision = 0;
 

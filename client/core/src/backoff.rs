@@ -12,7 +12,7 @@ use rand::{Rng, RngExt};
 pub struct Backoff {
     initial: Duration,
     max: Duration,
-    step: Duration,
+    base_delay: Duration,
 }
 
 impl Backoff {
@@ -21,26 +21,26 @@ impl Backoff {
         Self {
             initial,
             max,
-            step: initial,
+            base_delay: initial,
         }
     }
 
     /// Returns the next delay.
     pub fn next(&mut self, rng: &mut impl Rng) -> Duration {
-        let step = self.step;
-        self.step = step.saturating_mul(2).min(self.max);
-        step.mul_f64(rng.random_range(0.5..=1.0))
+        let base_delay = self.base_delay;
+        self.base_delay = base_delay.saturating_mul(2).min(self.max);
+        base_delay.mul_f64(rng.random_range(0.5..=1.0))
     }
 
     /// Sets the maximum delay, effective immediately.
     pub fn set_max(&mut self, max: Duration) {
         self.max = max;
-        self.step = self.step.min(max);
+        self.base_delay = self.base_delay.min(max);
     }
 
     /// Resets the delay to its initial value. Call this after a successful attempt.
     pub fn reset(&mut self) {
-        self.step = self.initial;
+        self.base_delay = self.initial;
     }
 }
 

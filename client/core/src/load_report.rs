@@ -42,7 +42,7 @@ type Groups = BTreeMap<(Arc<str>, bool), Arc<GroupLoad>>;
 
 /// A guard for a request that is waiting for an instance.
 ///
-/// Dropping the guard without calling [`WaitingRequest::found`] counts the request as an error,
+/// Dropping the guard without calling [`WaitingRequest::disarm`] counts the request as an error,
 /// unless it was already sent to another instance.
 #[derive(Debug)]
 pub struct WaitingRequest<'a> {
@@ -148,9 +148,9 @@ impl Loads {
 
     /// Drains the counters and returns a report for each group with new activity.
     ///
-    /// Set `all` to include idle groups, as needed for the first report to a replica. Groups that
-    /// no longer have endpoints are removed after their final report.
-    pub(crate) fn report(&self, now: Instant, all: bool) -> Vec<GroupReport> {
+    /// Set `includes_idle` to also report idle groups, as needed for the first report to a replica.
+    /// Groups that no longer have endpoints are removed after their final report.
+    pub(crate) fn report(&self, now: Instant, includes_idle: bool) -> Vec<GroupReport> {
         let mut groups = self.groups();
         // If this map holds the only reference, no endpoint can add to the counters, so drop them
         // once they've been reported.
@@ -161,10 +161,10 @@ impl Loads {
 
         let mut reports = Vec::new();
         for ((group, by_rule), load) in groups.iter() {
-            load.count_hanging(baseline, now);
-            if all || load.has_changed() {
-                let mut report = load.report(group, *by_rule, now);
-                // Read this after `report` clears `has_changed`, so that a concurrent change
+            load.record_hung_requests(baseline, now);
+            if includes_idle || load.has_changed() {
+                let mut report = load.take_report(group, *by_rule, now);
+                // Read this after `take_report` clears `has_changed`, so that a concurrent change
                 // triggers another report.
                 report.in_flight = in_flight(&groups, group);
                 reports.push(report);
@@ -204,7 +204,7 @@ fn in_flight(groups: &Groups, group: &Arc<str>) -> u32 {
 
 impl WaitingRequest<'_> {
     /// Disarms the guard once the request has an instance.
-    pub fn found(mut self) {
+    pub fn disarm(mut self) {
         self.loads = None;
     }
 }

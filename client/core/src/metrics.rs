@@ -109,7 +109,7 @@ impl EndpointSetMetrics {
         }
     }
 
-    pub(crate) fn ejected(&self, group: &Arc<str>, reason: &'static str) {
+    pub(crate) fn record_ejection(&self, group: &Arc<str>, reason: &'static str) {
         let labels = with_label(&group_labels(&self.service, group), "reason", reason);
         counter!("trimtab_client_ejections_total", labels).increment(1);
     }

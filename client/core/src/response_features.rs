@@ -19,7 +19,8 @@ pub use self::sampler::{Comparison, Sampler};
 const NAME_BYTES_MAX: usize = 40;
 const DIGITS_MAX: usize = 2;
 
-const FIELD: &str = "field ";
+/// The prefix of features that name a body field.
+const FIELD_PREFIX: &str = "field ";
 const UTF_8: &str = "utf-8";
 
 /// The features found in one response.
@@ -49,14 +50,14 @@ impl Features {
     fn lacks(&self, name: &str) -> bool {
         let is_known = match name {
             UTF_8 => self.was_read,
-            _ => self.knows_fields || !name.starts_with(FIELD),
+            _ => self.knows_fields || !name.starts_with(FIELD_PREFIX),
         };
         is_known && !self.names.iter().any(|present| present == name)
     }
 }
 
 fn is_body_feature(name: &str) -> bool {
-    name == UTF_8 || name.starts_with(FIELD)
+    name == UTF_8 || name.starts_with(FIELD_PREFIX)
 }
 
 fn is_name_byte(byte: &u8) -> bool {

@@ -18,7 +18,7 @@ pub struct View {
     pub(crate) bucket_order: Vec<Arc<str>>,
     /// The last revision at which an instance was removed because another process had registered
     /// its address.
-    pub(crate) address_reuse: u64,
+    pub(crate) address_reuse_revision: u64,
     /// The group under canary analysis, if a rollout is running.
     pub(crate) canary: Option<Arc<str>>,
 }

@@ -33,7 +33,7 @@ pub(crate) enum Event {
     /// An attempt received its response headers.
     Response(InFlight, Response<Incoming>),
     Failure(InFlight, Failure),
-    /// The timer passed to [`Attempts::next`] fired.
+    /// The timer passed to [`Attempts::next_event`] fired.
     Timer,
 }
 
@@ -77,7 +77,7 @@ impl Attempts {
     }
 
     /// Waits until an attempt gets a response or fails, or `timer` fires.
-    pub(crate) async fn next(&mut self, timer: Option<Instant>) -> Event {
+    pub(crate) async fn next_event(&mut self, timer: Option<Instant>) -> Event {
         let Some(timer) = timer else {
             return poll_fn(|cx| self.poll(cx)).await;
         };
@@ -144,7 +144,7 @@ impl Attempts {
     /// Cancels every attempt when the request's deadline expires.
     ///
     /// Only the oldest attempt counts as a failure, and its endpoint is returned.
-    pub(crate) fn deadline_exceeded(&mut self) -> Option<Arc<Endpoint>> {
+    pub(crate) fn cancel_on_deadline(&mut self) -> Option<Arc<Endpoint>> {
         let mut attempts = self.0.drain(..).map(|attempt| attempt.in_flight);
         let mut oldest = attempts.next()?;
         oldest.call.status = Status::TIMEOUT;

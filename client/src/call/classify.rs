@@ -12,10 +12,12 @@ use crate::endpoint::Outcome;
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// Reads the gRPC status from headers or trailers as a load report status.
-fn grpc_status(headers: &HeaderMap, limit: Option<CallDeadline>) -> Option<Status> {
+fn grpc_status(headers: &HeaderMap, deadline: Option<CallDeadline>) -> Option<Status> {
     let status = match grpc_code(headers)? {
         // Some servers, including tonic, return `CANCELLED` when the deadline expires.
-        Code::Cancelled if limit.is_some_and(|limit| limit.has_expired()) => Status::TIMEOUT,
+        Code::Cancelled if deadline.is_some_and(|deadline| deadline.has_expired()) => {
+            Status::TIMEOUT
+        }
         code => Status::grpc(code as u16),
     };
     Some(status)
@@ -44,11 +46,11 @@ pub(crate) fn grpc_code(headers: &HeaderMap) -> Option<Code> {
 /// arrive just before our own timer fires.
 pub(crate) fn map_cancel_to_deadline_exceeded(
     headers: &mut HeaderMap,
-    limit: Option<CallDeadline>,
+    deadline: Option<CallDeadline>,
 ) {
-    if let Some(limit) = limit
+    if let Some(deadline) = deadline
         && grpc_code(headers) == Some(Code::Cancelled)
-        && limit.has_expired()
+        && deadline.has_expired()
     {
         headers.insert(
             GRPC_STATUS,
@@ -68,13 +70,13 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
 pub(crate) fn response_head(
     code: StatusCode,
     headers: &HeaderMap,
-    limit: Option<CallDeadline>,
+    deadline: Option<CallDeadline>,
 ) -> (Status, Option<Outcome>) {
     // An HTTP 5xx is a failure regardless of any gRPC status.
     let grpc = if code.is_server_error() {
         None
     } else {
-        grpc_status(headers, limit)
+        grpc_status(headers, deadline)
     };
     let status = grpc.unwrap_or_else(|| Status::http(code.as_u16()));
 
@@ -87,9 +89,9 @@ pub(crate) fn response_end(
     head: Status,
     trailers: Option<&HeaderMap>,
     is_grpc: bool,
-    limit: Option<CallDeadline>,
+    deadline: Option<CallDeadline>,
 ) -> (Status, Outcome) {
-    let status = match trailers.and_then(|trailers| grpc_status(trailers, limit)) {
+    let status = match trailers.and_then(|trailers| grpc_status(trailers, deadline)) {
         Some(status) => status,
         // A gRPC response must end with a status.
         None if is_grpc => Status::BROKEN,

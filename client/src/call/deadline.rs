@@ -29,8 +29,8 @@ pub struct Deadline(Instant);
 /// A request's effective timeout, and when it expires.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CallDeadline {
-    pub(crate) after: Duration,
-    pub(crate) end: Instant,
+    pub(crate) timeout: Duration,
+    pub(crate) expires_at: Instant,
 }
 
 // === impl Deadline ===
@@ -38,7 +38,7 @@ pub(crate) struct CallDeadline {
 impl Deadline {
     /// Creates a deadline that expires after `time`.
     pub fn after(time: Duration) -> Self {
-        Self(later(Instant::now(), time))
+        Self(saturating_add(Instant::now(), time))
     }
 
     /// Reads an incoming request's deadline from its `grpc-timeout` header.
@@ -74,29 +74,29 @@ impl CallDeadline {
         let now = Instant::now();
         let deadline = deadline.map(|deadline| deadline.0.saturating_duration_since(now));
         let limits = [header, timeout, deadline];
-        let after = limits.into_iter().flatten().min()?;
+        let shortest = limits.into_iter().flatten().min()?;
         Some(Self {
-            after,
-            end: later(now, after),
+            timeout: shortest,
+            expires_at: saturating_add(now, shortest),
         })
     }
 
     /// Returns `true` if the deadline has passed, or is so close that the instance may think it
     /// has.
     pub(crate) fn has_expired(&self) -> bool {
-        self.end.saturating_duration_since(Instant::now()) <= TIMER_TOLERANCE
+        self.expires_at.saturating_duration_since(Instant::now()) <= TIMER_TOLERANCE
     }
 
     /// Sets an attempt's `grpc-timeout` header to the remaining time.
     pub(crate) fn write(&self, headers: &mut HeaderMap, now: Instant) {
-        let remaining = self.end.saturating_duration_since(now);
+        let remaining = self.expires_at.saturating_duration_since(now);
         if let Ok(value) = HeaderValue::try_from(format_timeout(remaining)) {
             headers.insert(GRPC_TIMEOUT, value);
         }
     }
 }
 
-fn later(now: Instant, time: Duration) -> Instant {
+fn saturating_add(now: Instant, time: Duration) -> Instant {
     now.checked_add(time).unwrap_or(now + FAR_FUTURE)
 }
 

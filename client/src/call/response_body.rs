@@ -34,9 +34,9 @@ pub struct ResponseBody {
     /// Whether this is a gRPC response, which ends with a status in its trailers.
     is_grpc: bool,
     version: Version,
-    limit: Option<CallDeadline>,
-    /// Timer for `limit`. Created lazily, because most bodies arrive along with the headers.
-    deadline: Option<Pin<Box<Sleep>>>,
+    deadline: Option<CallDeadline>,
+    /// Timer for `deadline`. Created lazily, because most bodies arrive along with the headers.
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl ResponseBody {
@@ -45,7 +45,7 @@ impl ResponseBody {
         head: &response::Parts,
         channel: Arc<ServiceChannel>,
         mut in_flight: InFlight,
-        limit: Option<CallDeadline>,
+        deadline: Option<CallDeadline>,
     ) -> Self {
         // HTTP callers often check the status and drop the body, which should count as a success
         // rather than a cancellation.
@@ -61,8 +61,8 @@ impl ResponseBody {
             outcome: None,
             is_grpc,
             version: head.version,
-            limit,
-            deadline: None,
+            deadline,
+            timer: None,
         }
     }
 
@@ -115,8 +115,8 @@ impl ResponseBody {
         in_flight.call.end_body();
         let head = in_flight.call.status;
         let (status, outcome) =
-            classify::response_end(head, Some(trailers), self.is_grpc, self.limit);
-        classify::map_cancel_to_deadline_exceeded(trailers, self.limit);
+            classify::response_end(head, Some(trailers), self.is_grpc, self.deadline);
+        classify::map_cancel_to_deadline_exceeded(trailers, self.deadline);
         self.end_with(status, outcome);
     }
 
@@ -150,16 +150,18 @@ impl ResponseBody {
         polled: &Poll<Option<PolledFrame>>,
         cx: &mut Context<'_>,
     ) -> bool {
-        let Some(limit) = self.limit else {
+        let Some(deadline) = self.deadline else {
             return false;
         };
         match polled {
             Poll::Pending => {
-                let sleep = || Box::pin(sleep_until(limit.end));
-                let deadline = self.deadline.get_or_insert_with(sleep);
-                deadline.as_mut().poll(cx).is_ready()
+                let sleep = || Box::pin(sleep_until(deadline.expires_at));
+                let timer = self.timer.get_or_insert_with(sleep);
+                timer.as_mut().poll(cx).is_ready()
             }
-            Poll::Ready(Some(Ok(frame))) => frame.is_data() && limit.end <= Instant::now(),
+            Poll::Ready(Some(Ok(frame))) => {
+                frame.is_data() && deadline.expires_at <= Instant::now()
+            }
             Poll::Ready(_) => false,
         }
     }
@@ -171,9 +173,9 @@ impl ResponseBody {
         let error = Error::DeadlineExceeded {
             waiting_for: format!("the response body from {service} at {address}"),
             after: self
-                .limit
+                .deadline
                 .take()
-                .map_or_else(Default::default, |limit| limit.after),
+                .map_or_else(Default::default, |deadline| deadline.timeout),
         };
         self.end_with(status, outcome);
         error

@@ -24,8 +24,8 @@ impl Call {
         let headers = request.headers_mut();
         headers.clone_from(&self.head.headers);
         let context = in_flight.context();
-        if let Some(limit) = &self.limit {
-            limit.write(headers, context.started.into());
+        if let Some(deadline) = &self.deadline {
+            deadline.write(headers, context.started.into());
         }
         if let Some(bucket) = context.bucket {
             bucket.write_to(headers);

@@ -20,7 +20,7 @@ use trimtab_client_core::balance::endpoint_stats::EndpointStats;
 
 use crate::endpoint::error::CloseReason;
 use crate::endpoint::failure::{Failure, PendingResponse};
-use crate::endpoint::http2::{Http2, Spawner};
+use crate::endpoint::http2::{ConnectionExecutor, Http2Connection};
 use crate::endpoint::open_connections::{ConnectionGuard, is_at_soft_limit};
 
 /// Maximum active connections per endpoint.
@@ -35,7 +35,7 @@ const IDLE_SECONDS_MAX: u32 = 60;
 
 /// How often to poll the server's stream limit, since hyper doesn't signal changes. The limit is
 /// also checked on every request.
-const LIMIT_INTERVAL: Duration = Duration::from_secs(1);
+const STREAM_LIMIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The HTTP/2 connections to one endpoint.
 #[derive(Debug)]
@@ -67,11 +67,11 @@ struct Connection {
     /// `None` once the connection is retired, after which it accepts no new requests and closes
     /// when the last one completes.
     sender: Option<SendRequest<Body>>,
-    spawner: Spawner,
+    executor: ConnectionExecutor,
     /// Number of in-flight requests.
     requests: u32,
     /// The server's limit on concurrent streams.
-    limit: u32,
+    stream_limit: u32,
     idle_seconds: u32,
     _guard: ConnectionGuard,
 }
@@ -107,40 +107,45 @@ impl ConnectionSet {
     }
 
     /// Adds a connection and spawns a task to drive it until it closes.
-    pub(crate) fn add(self: &Arc<Self>, http2: Http2) {
-        let Http2 {
+    pub(crate) fn add(self: &Arc<Self>, http2: Http2Connection) {
+        let Http2Connection {
             sender,
-            mut requests,
-            spawner,
+            mut connection,
+            executor,
         } = http2;
-        let mut limit = requests.current_max_send_streams();
-        let id = self.insert(sender, spawner, limit);
+        let mut stream_limit = connection.current_max_send_streams();
+        let id = self.insert(sender, executor, stream_limit);
 
         let set = Arc::clone(self);
         tokio::spawn(async move {
-            let mut limit_checks = interval(LIMIT_INTERVAL);
-            let ended = poll_fn(|cx| {
+            let mut limit_checks = interval(STREAM_LIMIT_POLL_INTERVAL);
+            let closed = poll_fn(|cx| {
                 // The ticks only wake this task, so that it reads the limit again.
                 while limit_checks.poll_tick(cx).is_ready() {}
-                let polled = Pin::new(&mut requests).poll(cx);
-                let current = requests.current_max_send_streams();
-                if current != limit {
-                    limit = current;
-                    set.set_limit(id, limit);
+                let polled = Pin::new(&mut connection).poll(cx);
+                let current = connection.current_max_send_streams();
+                if current != stream_limit {
+                    stream_limit = current;
+                    set.set_limit(id, stream_limit);
                 }
                 polled
             });
-            let ended = ended.await;
+            let result = closed.await;
 
-            set.retire(id, CloseReason::from_result(ended));
-            // Dropping `requests` hands queued requests back to be retried. Retire the connection
+            set.retire(id, CloseReason::from_result(result));
+            // Dropping `connection` hands queued requests back to be retried. Retire the connection
             // first, so that those retries can't pick it again.
-            drop(requests);
+            drop(connection);
         });
     }
 
-    fn insert(&self, sender: SendRequest<Body>, spawner: Spawner, limit: usize) -> u64 {
-        self.change(|state| {
+    fn insert(
+        &self,
+        sender: SendRequest<Body>,
+        executor: ConnectionExecutor,
+        stream_limit: usize,
+    ) -> u64 {
+        self.update(|state| {
             let id = state.next_id;
             state.next_id += 1;
             if is_at_soft_limit() {
@@ -149,9 +154,9 @@ impl ConnectionSet {
             state.connections.push(Connection {
                 id,
                 sender: Some(sender),
-                spawner,
+                executor,
                 requests: 0,
-                limit: u32::try_from(limit).unwrap_or(u32::MAX),
+                stream_limit: u32::try_from(stream_limit).unwrap_or(u32::MAX),
                 idle_seconds: 0,
                 _guard: ConnectionGuard::new(),
             });
@@ -159,15 +164,15 @@ impl ConnectionSet {
         })
     }
 
-    fn set_limit(&self, id: u64, limit: usize) {
-        self.change_connection(id, |connection| {
-            connection.limit = u32::try_from(limit).unwrap_or(u32::MAX);
+    fn set_limit(&self, id: u64, stream_limit: usize) {
+        self.update_connection(id, |connection| {
+            connection.stream_limit = u32::try_from(stream_limit).unwrap_or(u32::MAX);
         });
     }
 
     /// Stops sending new requests on a connection. In-flight requests may still complete.
     fn retire(&self, id: u64, reason: CloseReason) {
-        self.change(|state| {
+        self.update(|state| {
             let mut connections = state.connections.iter_mut();
             let connection = connections.find(|connection| connection.id == id);
             if connection.is_some_and(|connection| connection.sender.take().is_some()) {
@@ -182,7 +187,7 @@ impl ConnectionSet {
         let connection = state
             .connections
             .iter_mut()
-            .find(|connection| connection.sender.is_some() && connection.free() > 0)?;
+            .find(|connection| connection.sender.is_some() && connection.free_streams() > 0)?;
         let id = connection.id;
         let sender = connection.sender.clone()?;
 
@@ -209,7 +214,7 @@ impl ConnectionSet {
 
     /// Waits until no connection accepts requests.
     pub(crate) async fn wait_until_disconnected(&self) {
-        while self.state().open().next().is_some() {
+        while self.state().active_connections().next().is_some() {
             self.exhausted.notified().await;
         }
     }
@@ -231,7 +236,7 @@ impl ConnectionSet {
 
     /// Retires every connection, letting in-flight requests complete.
     pub(crate) fn close(&self) {
-        self.change(|state| {
+        self.update(|state| {
             for connection in &mut state.connections {
                 connection.sender = None;
             }
@@ -239,7 +244,7 @@ impl ConnectionSet {
     }
 
     /// Waits for in-flight requests to complete after [`ConnectionSet::close`].
-    pub(crate) async fn ended(&self) {
+    pub(crate) async fn wait_until_drained(&self) {
         while !self.state().connections.is_empty() {
             self.exhausted.notified().await;
         }
@@ -247,10 +252,10 @@ impl ConnectionSet {
 
     /// Closes every connection immediately, failing its in-flight requests.
     pub(crate) fn abort(&self, reason: CloseReason) {
-        self.change(|state| {
+        self.update(|state| {
             for connection in &mut state.connections {
                 connection.sender = None;
-                connection.spawner.abort();
+                connection.executor.abort();
             }
             state.last_close_reason = reason;
         });
@@ -260,7 +265,7 @@ impl ConnectionSet {
     ///
     /// Returns `true` if any request was in flight since the previous tick.
     pub(crate) fn tick(&self) -> bool {
-        self.change(|state| {
+        self.update(|state| {
             let has_requests = state
                 .connections
                 .iter()
@@ -287,39 +292,39 @@ impl ConnectionSet {
         self.state.lock()
     }
 
-    /// Applies `change`, drops retired connections that have finished, and publishes the result.
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    /// Applies `update`, drops retired connections that have finished, and publishes the result.
+    fn update<T>(&self, update: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
-        let changed = change(&mut state);
+        let result = update(&mut state);
         state
             .connections
             .retain(|connection| connection.sender.is_some() || connection.requests > 0);
         self.publish(&state);
-        changed
+        result
     }
 
     /// Publishes the free stream count, waking blocked requests or the connection task as needed.
     fn publish(&self, state: &State) {
-        let free = state
-            .open()
-            .map(Connection::free)
+        let free_streams = state
+            .active_connections()
+            .map(Connection::free_streams)
             .fold(0, u32::saturating_add);
-        let before = self.stats.set_free_streams(free);
-        if free == 0 {
+        let before = self.stats.set_free_streams(free_streams);
+        if free_streams == 0 {
             self.exhausted.notify_one();
         } else if before == 0 {
             self.stream_freed.notify_waiters();
         }
     }
 
-    fn change_connection(&self, id: u64, change: impl FnOnce(&mut Connection)) {
-        self.change(|state| {
+    fn update_connection(&self, id: u64, update: impl FnOnce(&mut Connection)) {
+        self.update(|state| {
             if let Some(connection) = state
                 .connections
                 .iter_mut()
                 .find(|connection| connection.id == id)
             {
-                change(connection);
+                update(connection);
             }
         });
     }
@@ -327,7 +332,7 @@ impl ConnectionSet {
 
 impl State {
     /// Returns the connections that haven't been retired.
-    fn open(&self) -> impl Iterator<Item = &Connection> {
+    fn active_connections(&self) -> impl Iterator<Item = &Connection> {
         self.connections
             .iter()
             .filter(|connection| connection.sender.is_some())
@@ -343,17 +348,18 @@ impl State {
             .iter()
             .filter(|connection| connection.sender.is_none());
         for connection in retired.rev().skip(RETIRED_MAX) {
-            connection.spawner.abort();
+            connection.executor.abort();
         }
     }
 
     fn demand(&self) -> Demand {
         // A limit of 0 doesn't count as full, since the server wouldn't allow streams on a new
         // connection either.
-        let is_full = |connection: &Connection| connection.limit > 0 && connection.free() == 0;
-        match self.open().count() {
+        let is_full =
+            |connection: &Connection| connection.stream_limit > 0 && connection.free_streams() == 0;
+        match self.active_connections().count() {
             0 => Demand::Connection(self.last_close_reason.clone()),
-            1..CONNECTIONS_MAX if self.open().all(is_full) && !is_at_soft_limit() => {
+            1..CONNECTIONS_MAX if self.active_connections().all(is_full) && !is_at_soft_limit() => {
                 Demand::Streams
             }
             _ => Demand::Nothing,
@@ -364,8 +370,8 @@ impl State {
 impl Connection {
     /// Returns the number of free streams, or 0 if the server lowered its limit below current
     /// usage.
-    fn free(&self) -> u32 {
-        self.limit.saturating_sub(self.requests)
+    fn free_streams(&self) -> u32 {
+        self.stream_limit.saturating_sub(self.requests)
     }
 }
 
@@ -381,7 +387,7 @@ impl StreamPermit {
 impl Drop for StreamPermit {
     fn drop(&mut self) {
         self.set
-            .change_connection(self.id, |connection| connection.requests -= 1);
+            .update_connection(self.id, |connection| connection.requests -= 1);
     }
 }
 
@@ -394,12 +400,12 @@ mod tests {
     use super::*;
 
     /// Adds a dummy connection with the given stream limit and returns its ID.
-    async fn connect(set: &Arc<ConnectionSet>, limit: usize) -> u64 {
+    async fn connect(set: &Arc<ConnectionSet>, stream_limit: usize) -> u64 {
         let (near, _far) = tokio::io::duplex(1024);
-        let spawner = Spawner::default();
-        let opened = hyper::client::conn::http2::handshake(spawner.clone(), TokioIo::new(near));
+        let executor = ConnectionExecutor::default();
+        let opened = hyper::client::conn::http2::handshake(executor.clone(), TokioIo::new(near));
         let (sender, _) = opened.await.unwrap();
-        set.insert(sender, spawner, limit)
+        set.insert(sender, executor, stream_limit)
     }
 
     fn set() -> (Arc<ConnectionSet>, Arc<EndpointStats>) {
@@ -411,7 +417,7 @@ mod tests {
     }
 
     /// Returns how many streams can currently be acquired.
-    fn free(set: &Arc<ConnectionSet>) -> usize {
+    fn free_streams(set: &Arc<ConnectionSet>) -> usize {
         let permits: Vec<_> = std::iter::from_fn(|| set.acquire()).collect();
         permits.len()
     }
@@ -420,19 +426,19 @@ mod tests {
     async fn streams_are_limited_by_what_the_server_allows_now() {
         let (set, stats) = set();
         let connection = connect(&set, 0).await;
-        assert_eq!((free(&set), stats.is_available()), (0, false));
+        assert_eq!((free_streams(&set), stats.is_available()), (0, false));
         assert!(matches!(set.state().demand(), Demand::Nothing));
         set.set_limit(connection, 2);
         let first = set.acquire().unwrap();
         assert!(stats.is_available());
         let second = set.acquire().unwrap();
-        assert_eq!((free(&set), stats.is_available()), (0, false));
+        assert_eq!((free_streams(&set), stats.is_available()), (0, false));
         assert!(matches!(set.state().demand(), Demand::Streams));
         set.set_limit(connection, 1);
         drop(first);
-        assert_eq!((free(&set), stats.is_available()), (0, false));
+        assert_eq!((free_streams(&set), stats.is_available()), (0, false));
         drop(second);
-        assert_eq!((free(&set), stats.is_available()), (1, true));
+        assert_eq!((free_streams(&set), stats.is_available()), (1, true));
         set.set_limit(connection, usize::MAX);
         assert!(stats.is_available());
     }
@@ -445,7 +451,7 @@ mod tests {
         set.set_limit(full, 1);
         connect(&set, 1).await;
         assert!(stats.is_available());
-        assert_eq!(free(&set), 1);
+        assert_eq!(free_streams(&set), 1);
     }
 
     #[tokio::test]
@@ -457,7 +463,7 @@ mod tests {
         assert!(matches!(set.state().demand(), Demand::Connection(_)));
         connect(&set, 1).await;
         drop(call);
-        assert_eq!((free(&set), stats.is_available()), (1, true));
+        assert_eq!((free_streams(&set), stats.is_available()), (1, true));
     }
 
     #[tokio::test]
@@ -466,21 +472,22 @@ mod tests {
         let mut peers = Vec::new();
         for _ in 0..=RETIRED_MAX {
             let (near, far) = tokio::io::duplex(1024);
-            let spawner = Spawner::default();
-            let opened = hyper::client::conn::http2::handshake(spawner.clone(), TokioIo::new(near));
-            let (sender, requests) = opened.await.unwrap();
-            let retired = set.insert(sender, spawner, 1);
+            let executor = ConnectionExecutor::default();
+            let opened =
+                hyper::client::conn::http2::handshake(executor.clone(), TokioIo::new(near));
+            let (sender, connection) = opened.await.unwrap();
+            let retired = set.insert(sender, executor, 1);
             let call = set.acquire().unwrap();
             set.retire(retired, CloseReason::Closed);
-            peers.push((far, requests, call));
+            peers.push((far, connection, call));
         }
         set.state().abort_retired();
         let mut sent = Vec::new();
         let (first, ..) = &mut peers[0];
         first.read_to_end(&mut sent).await.unwrap();
         let (second, ..) = &mut peers[1];
-        let ended = timeout(Duration::from_millis(10), second.read_to_end(&mut sent)).await;
-        assert!(ended.is_err(), "the newer connection should stay open");
+        let result = timeout(Duration::from_millis(10), second.read_to_end(&mut sent)).await;
+        assert!(result.is_err(), "the newer connection should stay open");
     }
 
     #[tokio::test]
@@ -492,12 +499,12 @@ mod tests {
         for _ in 0..IDLE_SECONDS_MAX {
             assert!(set.tick());
         }
-        assert_eq!(set.state().open().count(), 2);
+        assert_eq!(set.state().active_connections().count(), 2);
         drop(requests);
         for _ in 0..IDLE_SECONDS_MAX {
             assert!(!set.tick());
         }
-        assert_eq!(set.state().open().count(), 1);
-        assert_eq!(free(&set), 1);
+        assert_eq!(set.state().active_connections().count(), 1);
+        assert_eq!(free_streams(&set), 1);
     }
 }

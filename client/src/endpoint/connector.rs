@@ -14,7 +14,7 @@ use tower::ServiceExt;
 use crate::connect_timeout::ConnectTimeout;
 use crate::endpoint::context::{ConnectionContext, Protocol};
 use crate::endpoint::error::ConnectError;
-use crate::endpoint::http2::{self, Http2};
+use crate::endpoint::http2::{self, Http2Connection};
 use crate::endpoint::resolver::Resolver;
 use crate::tls::ClientStream;
 
@@ -50,7 +50,7 @@ impl Connector {
         tls_identity: Option<Arc<str>>,
         context: Arc<ConnectionContext>,
     ) -> Self {
-        let resolver = Resolver::new(Arc::clone(&context.lookups));
+        let resolver = Resolver::new(Arc::clone(&context.lookup_permits));
         let mut tcp = HttpConnector::new_with_resolver(resolver);
         tcp.set_nodelay(true);
         tcp.set_connection_attempt_delay(Some(ATTEMPT_DELAY));
@@ -77,7 +77,7 @@ impl Connector {
         &self,
         attempt: impl Future<Output = Result<T, ConnectError>>,
     ) -> Result<T, ConnectError> {
-        let permit = self.context.attempts.acquire().await;
+        let permit = self.context.connect_permits.acquire().await;
 
         let started = Instant::now();
         let limit = self.timeout.get();
@@ -97,7 +97,7 @@ impl Connector {
         result
     }
 
-    pub(super) async fn tcp(&self) -> Result<TcpStream, ConnectError> {
+    pub(super) async fn connect_tcp(&self) -> Result<TcpStream, ConnectError> {
         let authority = self.authority.clone().ok_or(ConnectError::InvalidAddress)?;
         let uri = Uri::builder()
             .scheme(Scheme::HTTP)
@@ -113,8 +113,8 @@ impl Connector {
     }
 
     /// Connects, with TLS if it applies to the instance.
-    pub(super) async fn stream(&self) -> Result<ClientStream, ConnectError> {
-        let stream = self.tcp().await?;
+    pub(super) async fn connect_stream(&self) -> Result<ClientStream, ConnectError> {
+        let stream = self.connect_tcp().await?;
 
         let host = self.authority.as_ref().map_or("", Authority::host);
         let identity = self.tls_identity.as_ref();
@@ -129,19 +129,20 @@ impl Connector {
             .await?)
     }
 
-    /// Like [`Self::stream`], but also waits briefly for the server to reject our certificate.
-    pub(super) async fn accepted_stream(&self) -> Result<ClientStream, ConnectError> {
-        let mut stream = self.stream().await?;
+    /// Like [`Self::connect_stream`], but also waits briefly for the server to reject our
+    /// certificate.
+    pub(super) async fn connect_verified_stream(&self) -> Result<ClientStream, ConnectError> {
+        let mut stream = self.connect_stream().await?;
         self.context.tls.check_accepted(&mut stream).await?;
         Ok(stream)
     }
 
-    pub(super) async fn http2(
+    pub(super) async fn connect_http2(
         &self,
         keepalive: Option<Duration>,
         received_data: &Arc<AtomicBool>,
-    ) -> Result<Http2, ConnectError> {
-        let stream = self.accepted_stream().await?;
+    ) -> Result<Http2Connection, ConnectError> {
+        let stream = self.connect_verified_stream().await?;
         Ok(http2::open(stream, keepalive, received_data).await?)
     }
 
@@ -150,21 +151,21 @@ impl Connector {
     /// A refused or reset connection doesn't count, because a server that's shutting down may still
     /// complete its in-flight requests.
     pub(super) async fn is_unresponsive(&self) -> bool {
-        let _permit = self.context.attempts.acquire().await;
+        let _permit = self.context.connect_permits.acquire().await;
         let received_data = Arc::default();
         tokio::select! {
-            _ = self.http2(None, &received_data) => false,
+            _ = self.connect_http2(None, &received_data) => false,
             () = sleep_in_steps(PROBE_TIMEOUT.max(self.timeout.get())) => true,
         }
     }
 }
 
-/// Sleeps in eight steps. If this process is paused, that only uses up one of them, which leaves
-/// time to read whatever arrived in the meantime.
-async fn sleep_in_steps(time: Duration) {
+/// Sleeps for `duration`, split into several shorter sleeps. A pause of this process only uses up
+/// one step, which leaves time to read any data that arrived during the pause.
+async fn sleep_in_steps(duration: Duration) {
     const STEPS: u32 = 8;
     for _ in 0..STEPS {
-        sleep(time / STEPS).await;
+        sleep(duration / STEPS).await;
     }
 }
 

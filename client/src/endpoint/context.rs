@@ -8,11 +8,11 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::endpoint::error::ConnectError;
-use crate::endpoint::open_connections::{CONNECTIONS_MAX, ClosedEndpoints};
+use crate::endpoint::open_connections::{CONNECTIONS_SOFT_LIMIT, DrainingEndpoints};
 use crate::tls::InstanceTls;
 
 /// The maximum number of concurrent connection attempts.
-const ATTEMPTS_MAX: usize = 256;
+const CONCURRENT_CONNECTS_MAX: usize = 256;
 
 /// The maximum number of concurrent DNS lookups. Each occupies a thread in Tokio's blocking pool,
 /// which connections to the registry need too.
@@ -48,9 +48,9 @@ pub(crate) struct ConnectionContext {
     pub(crate) outlier_check: Notify,
     /// The address and cause of the last connection failure, for error messages.
     pub(crate) last_error: Mutex<Option<(Arc<str>, ConnectError)>>,
-    pub(crate) attempts: Semaphore,
-    pub(crate) lookups: Arc<Semaphore>,
-    pub(crate) closed: ClosedEndpoints,
+    pub(crate) connect_permits: Semaphore,
+    pub(crate) lookup_permits: Arc<Semaphore>,
+    pub(crate) draining: DrainingEndpoints,
 }
 
 impl ConnectionContext {
@@ -63,9 +63,9 @@ impl ConnectionContext {
             stream_freed: Arc::default(),
             outlier_check: Notify::new(),
             last_error: Mutex::new(None),
-            attempts: Semaphore::new(ATTEMPTS_MAX),
-            lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
-            closed: ClosedEndpoints::new(*CONNECTIONS_MAX),
+            connect_permits: Semaphore::new(CONCURRENT_CONNECTS_MAX),
+            lookup_permits: Arc::new(Semaphore::new(LOOKUPS_MAX)),
+            draining: DrainingEndpoints::new(*CONNECTIONS_SOFT_LIMIT),
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::tls::HandshakeError;
 pub(crate) enum ConnectError {
     #[error("invalid address: expected host:port")]
     InvalidAddress,
-    /// DNS or TCP failed. hyper-util doesn't export the type.
+    /// The DNS lookup or TCP connect failed. Boxed because hyper-util's error type is private.
     #[error("{}", error_chain(&**.0))]
     Tcp(BoxError),
     #[error("connection timed out after {0:.1?}")]

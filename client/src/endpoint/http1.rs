@@ -43,7 +43,7 @@ const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct Pool {
     state: Mutex<State>,
-    connects: Semaphore,
+    connect_permits: Semaphore,
     became_idle: Notify,
 }
 
@@ -80,7 +80,7 @@ impl Default for Pool {
     fn default() -> Self {
         Self {
             state: Mutex::default(),
-            connects: Semaphore::new(CONNECTS_MAX),
+            connect_permits: Semaphore::new(CONNECTS_MAX),
             became_idle: Notify::new(),
         }
     }
@@ -111,7 +111,7 @@ impl Pool {
     /// Waits until another connection may be opened. Hold the permit while connecting.
     pub(crate) async fn acquire_connect_permit(&self) -> Result<SemaphorePermit<'_>, ConnectError> {
         for _ in 0..CAPACITY_CHECKS {
-            if let Ok(permit) = self.connects.acquire().await
+            if let Ok(permit) = self.connect_permits.acquire().await
                 && self.has_capacity()
             {
                 return Ok(permit);
@@ -204,14 +204,16 @@ impl Pool {
         const INTERVAL: Duration = Duration::from_secs(1);
         loop {
             sleep(INTERVAL).await;
-            let limit = if is_at_soft_limit() {
+            let idle_timeout = if is_at_soft_limit() {
                 INTERVAL
             } else {
                 IDLE_TIMEOUT
             };
 
             let mut state = self.state.lock();
-            state.idle.retain(|idle| idle.since.elapsed() < limit);
+            state
+                .idle
+                .retain(|idle| idle.since.elapsed() < idle_timeout);
             while state.tasks.try_join_next().is_some() {}
         }
     }

@@ -17,21 +17,23 @@ use crate::endpoint::error::CloseReason;
 use crate::endpoint::yielding_stream::YieldingStream;
 use crate::tls::ClientStream;
 
+/// The transport handed to hyper, which invokes a callback on every read.
 type Io = TokioIo<InspectReader<YieldingStream<ClientStream>, Box<dyn FnMut(&[u8]) + Send>>>;
 
-/// An open connection.
-pub(crate) struct Http2 {
+/// An HTTP/2 connection that has completed its handshake.
+pub(crate) struct Http2Connection {
     pub(crate) sender: SendRequest<Body>,
-    /// Must be polled to dispatch requests. Completes when the connection stops accepting them.
-    pub(crate) requests: Connection<Io, Body, Spawner>,
-    pub(crate) spawner: Spawner,
+    /// hyper's connection future, which must be polled to dispatch requests. It completes when the
+    /// connection stops accepting new requests.
+    pub(crate) connection: Connection<Io, Body, ConnectionExecutor>,
+    pub(crate) executor: ConnectionExecutor,
 }
 
 /// A per-connection executor for hyper, which makes it possible to abort the connection.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Spawner {
+pub(crate) struct ConnectionExecutor {
     /// The first task that hyper spawns, which performs the connection's I/O.
-    transport: Arc<OnceLock<AbortHandle>>,
+    io_task: Arc<OnceLock<AbortHandle>>,
 }
 
 /// Performs the HTTP/2 handshake and waits for the server's first bytes.
@@ -42,7 +44,7 @@ pub(crate) async fn open(
     stream: ClientStream,
     keepalive: Option<Duration>,
     received_data: &Arc<AtomicBool>,
-) -> Result<Http2, CloseReason> {
+) -> Result<Http2Connection, CloseReason> {
     let (first_read_tx, first_read_rx) = oneshot::channel();
     let mut first_read_tx = Some(first_read_tx);
     let received_data = Arc::clone(received_data);
@@ -50,50 +52,50 @@ pub(crate) async fn open(
         if !bytes.is_empty() {
             received_data.store(true, Ordering::Relaxed);
             // Sending only fails if the connection attempt was canceled.
-            first_read_tx
-                .take()
-                .map(|first_read_tx| first_read_tx.send(()));
+            if let Some(tx) = first_read_tx.take() {
+                let _ = tx.send(());
+            }
         }
     };
     let stream = YieldingStream::new(stream);
     let stream: Io = TokioIo::new(InspectReader::new(stream, Box::new(on_read)));
 
-    let spawner = Spawner::default();
-    let mut builder = Builder::new(spawner.clone());
+    let executor = ConnectionExecutor::default();
+    let mut builder = Builder::new(executor.clone());
     // hyper only sends pings while requests are in flight.
     builder
         .timer(TokioTimer::new())
         .keep_alive_interval(keepalive);
-    let (sender, mut requests) = builder.handshake(stream).await?;
+    let (sender, mut connection) = builder.handshake(stream).await?;
 
     tokio::select! {
-        // Check for a closed connection first, because a server that rejects plaintext also sends
-        // SETTINGS.
+        // A server that rejects plaintext sends SETTINGS before it closes the connection, so both
+        // branches can be ready. Check for the closed connection first.
         biased;
-        ended = &mut requests => Err(CloseReason::from_result(ended)),
-        Ok(()) = first_read_rx => Ok(Http2 { sender, requests, spawner }),
+        result = &mut connection => Err(CloseReason::from_result(result)),
+        Ok(()) = first_read_rx => Ok(Http2Connection { sender, connection, executor }),
     }
 }
 
 // === impl Spawner ===
 
-impl Spawner {
+impl ConnectionExecutor {
     /// Closes the connection immediately, failing its in-flight requests.
     pub(crate) fn abort(&self) {
-        if let Some(transport) = self.transport.get() {
-            transport.abort();
+        if let Some(io_task) = self.io_task.get() {
+            io_task.abort();
         }
     }
 }
 
-impl<F> Executor<F> for Spawner
+impl<F> Executor<F> for ConnectionExecutor
 where
     F: Future<Output = ()> + Send + 'static,
 {
     fn execute(&self, task: F) {
-        // Box the future because `spawn` moves it several times, and hyper sizes it for a whole
-        // connection even when it only handles one request.
+        // hyper's future is large enough to drive a whole connection, even when it only handles one
+        // request. Box it so that `spawn` doesn't copy it several times.
         let task = tokio::spawn(Box::pin(task));
-        self.transport.get_or_init(|| task.abort_handle());
+        self.io_task.get_or_init(|| task.abort_handle());
     }
 }

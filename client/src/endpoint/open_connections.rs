@@ -9,38 +9,40 @@ use tokio::sync::oneshot;
 
 use crate::open_files::FILE_LIMIT;
 
-static OPEN: AtomicUsize = AtomicUsize::new(0);
+/// The number of outgoing connections across all clients in this process.
+static OPEN_CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
 
-/// Soft limit on outgoing connections, above which endpoints get no extra ones.
+/// Soft limit on outgoing connections, above which endpoints get no additional connections.
 ///
 /// Using a quarter of [`FILE_LIMIT`] leaves descriptors for other services and incoming
 /// connections.
-pub(crate) static CONNECTIONS_MAX: LazyLock<usize> = LazyLock::new(|| (*FILE_LIMIT / 4).max(1));
+pub(crate) static CONNECTIONS_SOFT_LIMIT: LazyLock<usize> =
+    LazyLock::new(|| (*FILE_LIMIT / 4).max(1));
 
 /// Returns `true` if outgoing connections use at least a quarter of the file descriptor limit.
 pub(crate) fn is_at_soft_limit() -> bool {
-    OPEN.load(Ordering::Relaxed) >= *CONNECTIONS_MAX
+    OPEN_CONNECTIONS.load(Ordering::Relaxed) >= *CONNECTIONS_SOFT_LIMIT
 }
 
 /// Returns `true` if outgoing connections use at least half of the file descriptor limit.
 pub(crate) fn is_at_hard_limit() -> bool {
-    OPEN.load(Ordering::Relaxed) >= CONNECTIONS_MAX.saturating_mul(2)
+    OPEN_CONNECTIONS.load(Ordering::Relaxed) >= CONNECTIONS_SOFT_LIMIT.saturating_mul(2)
 }
 
-/// Counts one connection until it is dropped.
+/// Counts a connection toward the process-wide limits until the guard is dropped.
 #[derive(Debug)]
 pub(crate) struct ConnectionGuard(());
 
 impl ConnectionGuard {
     pub(crate) fn new() -> Self {
-        OPEN.fetch_add(1, Ordering::Relaxed);
+        OPEN_CONNECTIONS.fetch_add(1, Ordering::Relaxed);
         Self(())
     }
 }
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        OPEN.fetch_sub(1, Ordering::Relaxed);
+        OPEN_CONNECTIONS.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -49,32 +51,36 @@ impl Drop for ConnectionGuard {
 /// Without a limit, a service could exhaust its callers' file descriptors by continually
 /// registering new addresses and never responding.
 #[derive(Debug)]
-pub(crate) struct ClosedEndpoints {
+pub(crate) struct DrainingEndpoints {
     max: usize,
-    /// One sender per endpoint, oldest first. May include endpoints that have already finished.
-    waiting: Mutex<VecDeque<oneshot::Sender<()>>>,
+    /// Each endpoint's eviction signal, oldest first. Dropping a sender evicts its endpoint. May
+    /// include endpoints that have already finished draining.
+    evict_txs: Mutex<VecDeque<oneshot::Sender<()>>>,
 }
 
-impl ClosedEndpoints {
+impl DrainingEndpoints {
     pub(crate) fn new(max: usize) -> Self {
-        let waiting = Mutex::default();
-        Self { max, waiting }
+        let evict_txs = Mutex::default();
+        Self { max, evict_txs }
     }
 
     /// Adds an endpoint. The receiver resolves if the endpoint is evicted and must abort its
     /// requests.
     pub(crate) fn add(&self) -> oneshot::Receiver<()> {
-        let mut waiting = self.waiting.lock();
-        if waiting.len() >= self.max.min(waiting.capacity()) {
-            waiting.retain(|end| !end.is_closed());
+        let mut evict_txs = self.evict_txs.lock();
+        // Amortize the scan by only pruning finished endpoints at the limit, or when the queue
+        // would otherwise reallocate.
+        if evict_txs.len() >= self.max.min(evict_txs.capacity()) {
+            evict_txs.retain(|evict_tx| !evict_tx.is_closed());
         }
-        if waiting.len() >= self.max {
-            waiting.pop_front();
+        if evict_txs.len() >= self.max {
+            // Dropping the sender evicts the oldest endpoint.
+            evict_txs.pop_front();
         }
 
-        let (end, ended) = oneshot::channel();
-        waiting.push_back(end);
-        ended
+        let (evict_tx, evict_rx) = oneshot::channel();
+        evict_txs.push_back(evict_tx);
+        evict_rx
     }
 }
 
@@ -85,13 +91,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn oldest_closed_endpoint_is_evicted_only_at_the_limit() {
-        let closed = ClosedEndpoints::new(2);
-        let mut oldest = closed.add();
-        (0..10).for_each(|_| drop(closed.add()));
-        let _second = closed.add();
+    fn oldest_draining_endpoint_is_evicted_only_at_the_limit() {
+        let draining = DrainingEndpoints::new(2);
+        let mut oldest = draining.add();
+        (0..10).for_each(|_| drop(draining.add()));
+        let _second = draining.add();
         assert_eq!(oldest.try_recv(), Err(TryRecvError::Empty));
-        let _third = closed.add();
+        let _third = draining.add();
         assert_eq!(oldest.try_recv(), Err(TryRecvError::Closed));
     }
 }

@@ -21,15 +21,15 @@ type Lookup = Shared<BoxFuture<'static, Result<Addresses, Arc<io::Error>>>>;
 
 #[derive(Clone)]
 pub(super) struct Resolver {
-    limit: Arc<Semaphore>,
-    latest: Arc<Mutex<Option<Lookup>>>,
+    permits: Arc<Semaphore>,
+    latest_lookup: Arc<Mutex<Option<Lookup>>>,
 }
 
 impl Resolver {
-    pub(super) fn new(limit: Arc<Semaphore>) -> Self {
+    pub(super) fn new(permits: Arc<Semaphore>) -> Self {
         Self {
-            limit,
-            latest: Arc::default(),
+            permits,
+            latest_lookup: Arc::default(),
         }
     }
 }
@@ -44,22 +44,23 @@ impl Service<Name> for Resolver {
     }
 
     fn call(&mut self, name: Name) -> Lookup {
-        let mut latest = self.latest.lock();
-        if let Some(lookup) = &*latest
+        let mut latest_lookup = self.latest_lookup.lock();
+        if let Some(lookup) = &*latest_lookup
             && lookup.peek().is_none()
         {
             return lookup.clone();
         }
 
-        let limit = Arc::clone(&self.limit);
+        let permits = Arc::clone(&self.permits);
         let lookup = async move {
-            let _permit = limit.acquire().await;
+            let _permit = permits.acquire().await;
             let addresses: Vec<_> = lookup_host((name.as_str(), 0)).await?.collect();
             Ok(addresses.into_iter())
         };
-        let lookup = latest.insert(lookup.boxed().shared());
+        let lookup = latest_lookup.insert(lookup.boxed().shared());
 
-        // The task releases the permit even if every attempt has given up.
+        // Drive the lookup in its own task, so that it completes and releases its permit even if
+        // every connection attempt has timed out.
         tokio::spawn(lookup.clone());
         lookup.clone()
     }

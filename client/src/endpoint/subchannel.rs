@@ -46,7 +46,8 @@ pub(crate) struct Subchannel {
     connects_without_response: AtomicU32,
     /// Notified when an HTTP/1.1 response arrives while the endpoint is reconnecting.
     responded: Notify,
-    /// This lock also serializes state changes. The picker reads the state lock-free from `stats`.
+    /// When to retry after a failed connection attempt. This lock also serializes changes to the
+    /// connection state, which the picker reads lock-free from `stats`.
     next_attempt: Mutex<NextAttempt>,
     /// Tells the task that the state or `next_attempt` has changed.
     wake: Notify,
@@ -146,7 +147,7 @@ impl Subchannel {
     ) -> Result<Response<Incoming>, Failure> {
         let connection = match self.http1.take_idle() {
             Some(idle) => Ok(idle),
-            // This future is large, and most requests don't need it.
+            // Box this future, because it's large and most requests find an idle connection.
             None => Box::pin(self.wait_for_http1()).await,
         };
         let connection = match connection {
@@ -191,9 +192,13 @@ impl Subchannel {
         guard: ConnectionGuard,
     ) -> Result<http1::Connection, ConnectError> {
         let started = Instant::now();
-        let stream = self.connector.with_limits(self.connector.stream()).await;
+        let stream = self
+            .connector
+            .with_limits(self.connector.connect_stream())
+            .await;
 
-        // A busy server with a short accept queue drops some connections while it keeps serving.
+        // A busy server with a short accept queue drops some connections while it keeps serving, so
+        // only report it as unreachable if it has also stopped responding.
         if stream.is_err() && !self.http1.has_responded_since(started) {
             self.report_unreachable();
         }

@@ -22,14 +22,15 @@ pub struct IncomingConnection {
     caller: Caller,
     /// For a plaintext connection to a TLS instance, tracks whether plaintext is still allowed.
     pub(super) allow_plaintext: Option<Arc<AtomicBool>>,
-    state: Arc<State>,
+    state: Arc<AbortState>,
     _monitor: AbortOnDropHandle<()>,
 }
 
-/// Has separate wakers because a WebSocket is often read and written by different tasks.
+/// Signals an abort to the tasks that use a connection. Reads and writes have separate wakers,
+/// because a WebSocket is often read and written by different tasks.
 #[derive(Default)]
-struct State {
-    is_ended: AtomicBool,
+struct AbortState {
+    is_aborted: AtomicBool,
     reader: AtomicWaker,
     writer: AtomicWaker,
 }
@@ -65,20 +66,20 @@ impl Caller {
 // === impl IncomingConnection ===
 
 impl IncomingConnection {
-    /// Wraps a stream so that reads and writes fail once `end` resolves.
+    /// Wraps a stream so that reads and writes fail once `aborted` resolves.
     ///
     /// `open` tracks the connection until it's aborted or dropped.
     pub(super) fn new(
         stream: ServerStream,
         caller: Caller,
         open: &TaskTracker,
-        end: impl Future<Output = ()> + Send + 'static,
+        aborted: impl Future<Output = ()> + Send + 'static,
     ) -> Self {
-        let state = Arc::new(State::default());
+        let state = Arc::new(AbortState::default());
         let monitored = Arc::clone(&state);
         let monitor = open.spawn(async move {
-            end.await;
-            monitored.is_ended.store(true, Ordering::Release);
+            aborted.await;
+            monitored.is_aborted.store(true, Ordering::Release);
             monitored.reader.wake();
             monitored.writer.wake();
         });
@@ -104,14 +105,14 @@ impl IncomingConnection {
 
     /// Fails if the connection has been aborted, and registers the task to be woken on a later
     /// abort.
-    fn check(&self, waker: &AtomicWaker, cx: &Context<'_>) -> io::Result<()> {
+    fn check_not_aborted(&self, waker: &AtomicWaker, cx: &Context<'_>) -> io::Result<()> {
         waker.register(cx.waker());
 
         let needs_tls = self
             .allow_plaintext
             .as_ref()
             .is_some_and(|allowed| !allowed.load(Ordering::Relaxed));
-        if needs_tls || self.state.is_ended.load(Ordering::Acquire) {
+        if needs_tls || self.state.is_aborted.load(Ordering::Acquire) {
             let reason = "the instance is shutting down or no longer accepts this caller";
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
         }
@@ -133,7 +134,7 @@ impl AsyncRead for IncomingConnection {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.check(&self.state.reader, cx)?;
+        self.check_not_aborted(&self.state.reader, cx)?;
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
@@ -152,7 +153,7 @@ impl AsyncWrite for IncomingConnection {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check(&self.state.writer, cx)?;
+        self.check_not_aborted(&self.state.writer, cx)?;
         Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
     }
 
@@ -161,7 +162,7 @@ impl AsyncWrite for IncomingConnection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.check(&self.state.writer, cx)?;
+        self.check_not_aborted(&self.state.writer, cx)?;
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 

@@ -35,8 +35,9 @@ const HANDSHAKES_MAX: usize = 256;
 /// mustn't lock other callers out.
 const EVICT_AFTER: Duration = Duration::from_secs(2);
 
-/// Evictions suggest a flood, so for a while after each one, handshakes get less time. Otherwise
-/// stalled connections would fill the accept queue faster than they're evicted.
+/// An eviction suggests a connection flood, so for this long afterward, handshakes are evicted
+/// after only `FLOOD_EVICT_AFTER`. Otherwise, stalled connections would fill the accept queue
+/// faster than they're evicted.
 const FLOOD_PERIOD: Duration = Duration::from_secs(10);
 const FLOOD_EVICT_AFTER: Duration = Duration::from_millis(100);
 
@@ -66,10 +67,11 @@ pub struct Incoming {
     /// The tasks in `handshakes` with their start times, oldest first. Some may have finished.
     handshake_order: VecDeque<(Instant, AbortHandle)>,
     /// Wakes the listener when the oldest handshake can be evicted.
-    eviction: Option<Pin<Box<Sleep>>>,
+    eviction_timer: Option<Pin<Box<Sleep>>>,
+    /// The end of the current [`FLOOD_PERIOD`]. In the past if there is no flood.
     flood_until: Instant,
     /// Tracks connections per identity, so that no caller can exhaust our file descriptors.
-    by_identity: OpenConnections,
+    identity_limiter: OpenConnections,
     /// The [`ACCEPT_BACKOFF`] timer, if the last accept failed.
     backoff: Option<Pin<Box<Sleep>>>,
     /// Rejected connections are logged at debug level until this time.
@@ -100,7 +102,7 @@ pub(crate) struct Connections {
 struct SecuredConnection {
     connection: IncomingConnection,
     /// A message on this channel closes the connection.
-    evict: oneshot::Sender<()>,
+    evict_tx: oneshot::Sender<()>,
 }
 
 impl Incoming {
@@ -111,9 +113,10 @@ impl Incoming {
             connections: Connections::default(),
             handshakes: JoinSet::new(),
             handshake_order: VecDeque::new(),
-            eviction: None,
+            eviction_timer: None,
             flood_until: Instant::now(),
-            by_identity: OpenConnections::new(*FILE_LIMIT - *FILE_LIMIT / 4),
+            // Leave a quarter of the file descriptors for the rest of the process.
+            identity_limiter: OpenConnections::new(*FILE_LIMIT - *FILE_LIMIT / 4),
             backoff: None,
             next_warning: Instant::now(),
         }
@@ -142,16 +145,17 @@ impl Incoming {
             cx.waker().wake_by_ref();
 
             match finished {
-                Ok(Ok(SecuredConnection { connection, evict })) => {
-                    match &connection.caller().identity {
-                        Some(identity) if !self.by_identity.admit(identity, evict) => {
-                            self.log_rejection(&io::Error::other(format!(
-                                "{identity} has too many connections"
-                            )));
-                        }
-                        _ => return Poll::Ready(connection),
+                Ok(Ok(SecuredConnection {
+                    connection,
+                    evict_tx,
+                })) => match &connection.caller().identity {
+                    Some(identity) if !self.identity_limiter.admit(identity, evict_tx) => {
+                        self.log_rejection(&io::Error::other(format!(
+                            "{identity} has too many connections"
+                        )));
                     }
-                }
+                    _ => return Poll::Ready(connection),
+                },
                 Ok(Err(error)) => self.log_rejection(&error),
                 Err(error) => tracing::debug!(%error, "TLS handshake aborted"),
             }
@@ -194,7 +198,8 @@ impl Incoming {
                 tracing::warn!(%error, "failed to accept a connection; retrying");
             }
             if is_exhausted(&error) {
-                self.by_identity.free_files(*FILE_LIMIT / 8);
+                // Only evict from identities that hold over an eighth of the file descriptors.
+                self.identity_limiter.reclaim_descriptors(*FILE_LIMIT / 8);
             }
             self.backoff = Some(Box::pin(sleep(ACCEPT_BACKOFF)));
         }
@@ -230,7 +235,7 @@ impl Incoming {
                 EVICT_AFTER
             };
             let timer = Box::pin(sleep_until(*started + evict_after));
-            ready!(self.eviction.insert(timer).as_mut().poll(cx));
+            ready!(self.eviction_timer.insert(timer).as_mut().poll(cx));
 
             self.flood_until = Instant::now() + FLOOD_PERIOD;
             oldest.abort();
@@ -296,21 +301,25 @@ async fn handshake(
 
     // Dropping the sender must not evict the connection. A server drops it along with the listener
     // during shutdown, and still has to finish its in-flight requests.
-    let (evict, evicted) = oneshot::channel();
-    let end = async move {
+    let (evict_tx, evict_rx) = oneshot::channel();
+    let aborted = async move {
         tokio::select! {
             () = connections.abort.cancelled() => {}
             () = accepted.rejected => {}
-            Ok(()) = evicted => {}
+            Ok(()) = evict_rx => {}
         }
     };
 
     let caller = Caller { address, identity };
-    let mut connection = IncomingConnection::new(accepted.stream, caller, &connections.open, end);
+    let mut connection =
+        IncomingConnection::new(accepted.stream, caller, &connections.open, aborted);
     if connection.caller().identity.is_none() {
         connection.allow_plaintext = Some(tls.allow_plaintext);
     }
-    Ok(SecuredConnection { connection, evict })
+    Ok(SecuredConnection {
+        connection,
+        evict_tx,
+    })
 }
 
 #[cfg(all(test, feature = "_tls"))]

@@ -23,7 +23,7 @@ pub(super) struct OpenConnections {
     reduced_limit: Option<(usize, Instant)>,
     /// Each connection's identity and eviction signal, oldest first. May include closed
     /// connections.
-    open: Vec<(Identity, oneshot::Sender<()>)>,
+    connections: Vec<(Identity, oneshot::Sender<()>)>,
 }
 
 impl OpenConnections {
@@ -31,14 +31,14 @@ impl OpenConnections {
         Self {
             max,
             reduced_limit: None,
-            open: Vec::new(),
+            connections: Vec::new(),
         }
     }
 
     /// Returns `true` if a new connection is admitted.
     ///
     /// At the limit, the identity with the most connections loses its newest one.
-    pub(super) fn admit(&mut self, identity: &Identity, close: oneshot::Sender<()>) -> bool {
+    pub(super) fn admit(&mut self, identity: &Identity, evict_tx: oneshot::Sender<()>) -> bool {
         let reduced_limit = self
             .reduced_limit
             .filter(|(_, at)| at.elapsed() < REDUCED_LIMIT_DURATION);
@@ -46,13 +46,14 @@ impl OpenConnections {
 
         // Amortize the scan by only pruning closed connections at the limit or when the vector is
         // full.
-        if self.open.len() >= max.min(self.open.capacity()) {
-            self.open.retain(|(_, close)| !close.is_closed());
+        if self.connections.len() >= max.min(self.connections.capacity()) {
+            self.connections
+                .retain(|(_, evict_tx)| !evict_tx.is_closed());
         }
 
-        if self.open.len() >= max {
+        if self.connections.len() >= max {
             let already_open = self
-                .open
+                .connections
                 .iter()
                 .filter(|(other, _)| other == identity)
                 .count();
@@ -62,43 +63,44 @@ impl OpenConnections {
             }
         }
 
-        self.open.push((identity.clone(), close));
+        self.connections.push((identity.clone(), evict_tx));
         true
     }
 
-    /// Recovers from descriptor exhaustion by evicting from identities with more than `kept`
+    /// Recovers from descriptor exhaustion by evicting from identities with more than `allowance`
     /// connections.
-    pub(super) fn free_files(&mut self, kept: usize) {
-        self.open.retain(|(_, close)| !close.is_closed());
+    pub(super) fn reclaim_descriptors(&mut self, allowance: usize) {
+        self.connections
+            .retain(|(_, evict_tx)| !evict_tx.is_closed());
 
-        let mut ended = 0;
-        while ended < EVICTION_BATCH && self.evict_newest(kept) {
-            ended += 1;
+        let mut evicted = 0;
+        while evicted < EVICTION_BATCH && self.evict_newest(allowance) {
+            evicted += 1;
         }
 
-        if ended > 0 {
-            self.reduced_limit = Some((self.open.len(), Instant::now()));
+        if evicted > 0 {
+            self.reduced_limit = Some((self.connections.len(), Instant::now()));
         }
     }
 
     /// Evicts the busiest identity's newest connection, or returns `false` if no identity has more
-    /// than `kept`.
-    fn evict_newest(&mut self, kept: usize) -> bool {
+    /// than `allowance`.
+    fn evict_newest(&mut self, allowance: usize) -> bool {
         // Maps each identity to its connection count and the index of its newest connection.
-        let mut found: HashMap<&Identity, (usize, usize)> = HashMap::new();
-        for (position, (identity, _)) in self.open.iter().enumerate() {
-            let (count, newest) = found.entry(identity).or_default();
+        let mut usage_by_identity: HashMap<&Identity, (usize, usize)> = HashMap::new();
+        for (position, (identity, _)) in self.connections.iter().enumerate() {
+            let (count, newest) = usage_by_identity.entry(identity).or_default();
             *count += 1;
             *newest = position;
         }
 
-        let most = found.into_values().max();
-        let Some((_, newest)) = most.filter(|(count, _)| *count > kept) else {
+        let busiest = usage_by_identity.into_values().max();
+        let Some((_, newest)) = busiest.filter(|(count, _)| *count > allowance) else {
             return false;
         };
 
         // Sending only fails if the connection has just closed anyway.
-        let _ = self.open.remove(newest).1.send(());
+        let _ = self.connections.remove(newest).1.send(());
         true
     }
 }
@@ -109,18 +111,20 @@ mod tests {
 
     #[test]
     fn identity_with_most_connections_makes_room_for_others() {
-        let mut open = OpenConnections::new(3);
+        let mut connections = OpenConnections::new(3);
         let mut connect = |name: &str| {
-            let (close, closed) = oneshot::channel();
-            open.admit(&name.into(), close).then_some(closed)
+            let (evict_tx, evict_rx) = oneshot::channel();
+            connections
+                .admit(&name.into(), evict_tx)
+                .then_some(evict_rx)
         };
         let mut eve_connections: Vec<_> = (0..5).filter_map(|_| connect("eve")).collect();
         assert_eq!(eve_connections.len(), 3);
         let web_connections = connect("web").expect("admitted");
-        let are_ended = eve_connections
+        let are_evicted = eve_connections
             .iter_mut()
-            .map(|closed| closed.try_recv().is_ok());
-        assert_eq!(are_ended.collect::<Vec<_>>(), [false, false, true]);
+            .map(|evict_rx| evict_rx.try_recv().is_ok());
+        assert_eq!(are_evicted.collect::<Vec<_>>(), [false, false, true]);
         assert!(connect("eve").is_none());
         drop(web_connections);
         assert!(connect("eve").is_some());
@@ -128,19 +132,22 @@ mod tests {
 
     #[test]
     fn limit_is_lowered_when_file_descriptors_run_out() {
-        let mut open = OpenConnections::new(1_000);
-        let connect = |open: &mut OpenConnections, name: &str| {
-            let (close, closed) = oneshot::channel();
-            open.admit(&name.into(), close).then_some(closed)
+        let mut connections = OpenConnections::new(1_000);
+        let connect = |connections: &mut OpenConnections, name: &str| {
+            let (evict_tx, evict_rx) = oneshot::channel();
+            connections
+                .admit(&name.into(), evict_tx)
+                .then_some(evict_rx)
         };
-        let mut eve_connections: Vec<_> =
-            (0..100).flat_map(|_| connect(&mut open, "eve")).collect();
-        open.free_files(10);
-        let ended = eve_connections
+        let mut eve_connections: Vec<_> = (0..100)
+            .flat_map(|_| connect(&mut connections, "eve"))
+            .collect();
+        connections.reclaim_descriptors(10);
+        let evicted = eve_connections
             .iter_mut()
-            .flat_map(|closed| closed.try_recv());
-        assert_eq!(ended.count(), EVICTION_BATCH);
-        assert!(connect(&mut open, "eve").is_none());
-        assert!(connect(&mut open, "web").is_some());
+            .flat_map(|evict_rx| evict_rx.try_recv());
+        assert_eq!(evicted.count(), EVICTION_BATCH);
+        assert!(connect(&mut connections, "eve").is_none());
+        assert!(connect(&mut connections, "web").is_some());
     }
 }

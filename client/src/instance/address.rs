@@ -9,7 +9,7 @@ use crate::error::Error;
 /// Returns the `host:port` that callers should use to reach `listener`.
 ///
 /// `host` is the configured override, which may include a port.
-pub(super) fn advertised(
+pub(super) fn advertised_address(
     listener: SocketAddr,
     host: Option<&str>,
     is_registry_on_loopback: bool,
@@ -86,7 +86,7 @@ mod tests {
             ("0.0.0.0:80", Some("http://web-1"), false, None),
             ("127.0.0.1:80", Some("192.0.2.1"), true, None),
         ] {
-            let found = advertised(listener.parse().unwrap(), host, is_local);
+            let found = advertised_address(listener.parse().unwrap(), host, is_local);
             assert_eq!(found.ok().as_deref(), expected, "{listener} {host:?}");
         }
     }

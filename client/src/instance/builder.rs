@@ -13,7 +13,7 @@ use crate::client_inner::ClientInner;
 use crate::environment::{self, setting};
 use crate::error::Error;
 use crate::incoming::listener::{AllowCaller, Incoming, ServerTls};
-use crate::instance::address::advertised;
+use crate::instance::address::advertised_address;
 use crate::instance::lifecycle::Instance;
 use crate::instance::readiness::ReadinessHandle;
 use crate::registration::{DRAIN_TIMEOUT, Protocol, RegistrationBuilder};
@@ -232,14 +232,16 @@ impl InstanceBuilder {
 
         let group = setting(self.group, environment::GROUP)?;
         if let Some(group) = &group {
-            self.client.local_release().instance_started(service, group);
+            self.client
+                .local_release()
+                .record_instance_start(service, group);
         }
 
         let registration = if registers {
             let group = group.ok_or_else(|| missing_group(service))?;
             let host = setting(self.host, environment::HOST)?;
             let is_local = self.client.replicas().are_on_loopback();
-            let address = advertised(local_addr, host.as_deref(), is_local)?;
+            let address = advertised_address(local_addr, host.as_deref(), is_local)?;
             Some(
                 self.registration
                     .with_group_and_address(group, address)

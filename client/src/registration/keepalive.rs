@@ -82,7 +82,8 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
             }
 
             let accepts_other_cluster = mismatches.can_switch(Instant::now().into_std());
-            if accepts_other_cluster && let Some(position) = mismatches.position() {
+            if accepts_other_cluster && let Some(position) = mismatches.first_mismatched_endpoint()
+            {
                 replicas.set_current(position);
             }
             let (connection, channel) = replicas.channel();
@@ -227,7 +228,7 @@ impl<'a> KeepaliveStream<'a> {
     ) -> Result<Infallible, StreamEnd> {
         loop {
             let next = self.send_due(&sender)?;
-            let overdue = self
+            let response_deadline = self
                 .pending_since
                 .map(|since| since + self.response_timeout);
             tokio::select! {
@@ -238,14 +239,14 @@ impl<'a> KeepaliveStream<'a> {
                 },
                 () = self.leases.changed.notified() => {}
                 () = sleep_until(next) => {}
-                () = sleep_until(overdue.unwrap_or(next)), if overdue.is_some() => {
+                () = sleep_until(response_deadline.unwrap_or(next)), if response_deadline.is_some() => {
                     return Err(no_response(self.response_timeout));
                 }
             }
         }
     }
 
-    /// Sends any keepalives that are due, and returns when the next one is.
+    /// Sends any keepalives that are due, and returns the time of the next keepalive.
     fn send_due(
         &mut self,
         sender: &mpsc::Sender<wire::KeepaliveRequest>,
@@ -328,7 +329,7 @@ impl<'a> KeepaliveStream<'a> {
         let allow_plaintext = &self.leases.allow_plaintext;
         allow_plaintext.store(response.allow_plaintext, Ordering::Relaxed);
         for route in response.routes {
-            self.leases.route_received(route, response.restored_from);
+            self.leases.store_route(route, response.restored_from);
         }
         set_unavailable(self.leases, None);
 

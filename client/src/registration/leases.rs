@@ -41,7 +41,7 @@ pub(crate) struct Leases {
 #[derive(Debug, Clone)]
 struct KnownRoute {
     route: wire::KnownRoute,
-    received: Instant,
+    received_at: Instant,
     /// The ID of the cluster that this route was reported to, or 0 if none.
     reported_to: u64,
 }
@@ -71,7 +71,7 @@ pub(super) struct Grant {
     /// The current lease number, or 0 if there is no lease.
     pub(super) number: u64,
     /// The first lease number granted by this cluster, or 0 if there hasn't been one.
-    first: u64,
+    first_number: u64,
     /// Time between keepalives.
     pub(super) interval: Duration,
     /// When the next keepalive is due, or `None` to send it immediately.
@@ -165,7 +165,7 @@ impl Leases {
         for lease in self.lock().values() {
             let number = {
                 let mut grant = lease.grant();
-                grant.first = 0;
+                grant.first_number = 0;
                 grant.number
             };
             lease.mark_lost(number);
@@ -205,7 +205,7 @@ impl Leases {
     pub(super) fn known_route(&self, service: &str) -> Option<wire::KnownRoute> {
         let known = self.known_routes().get(service)?.clone();
         Some(wire::KnownRoute {
-            age: known.received.elapsed().try_into().ok(),
+            age: known.received_at.elapsed().try_into().ok(),
             ..known.route
         })
     }
@@ -214,7 +214,7 @@ impl Leases {
     ///
     /// The route is kept until the cluster sends a newer one, in case that cluster also loses its
     /// data.
-    pub(super) fn route_reported(&self, service: &str, cluster: u64) {
+    pub(super) fn mark_route_reported(&self, service: &str, cluster: u64) {
         if let Some(known) = self.known_routes().get_mut(service) {
             known.reported_to = cluster;
         }
@@ -224,7 +224,7 @@ impl Leases {
     ///
     /// A registry restored from a backup may send an older route than ours. In that case, the
     /// service's instances re-register to report the newer one.
-    pub(super) fn route_received(&self, route: wire::KnownRoute, restored_from: u64) {
+    pub(super) fn store_route(&self, route: wire::KnownRoute, restored_from: u64) {
         let mut known_routes = self.known_routes();
         let service = route.service.clone();
 
@@ -249,7 +249,7 @@ impl Leases {
         if !is_outdated {
             let known = KnownRoute {
                 route,
-                received: Instant::now(),
+                received_at: Instant::now(),
                 reported_to: 0,
             };
             known_routes.insert(service, known);
@@ -304,21 +304,21 @@ impl Lease {
     }
 
     /// Returns the first lease number granted by this cluster, or 0 if there hasn't been one.
-    pub(super) fn first(&self) -> u64 {
-        self.grant().first
+    pub(super) fn first_number(&self) -> u64 {
+        self.grant().first_number
     }
 
     /// Stores a newly granted lease and schedules an immediate keepalive.
-    pub(super) fn granted(&self, number: u64, interval: Duration) {
+    pub(super) fn store_grant(&self, number: u64, interval: Duration) {
         let mut grant = self.grant();
-        let first = if grant.first == 0 {
+        let first_number = if grant.first_number == 0 {
             number
         } else {
-            grant.first
+            grant.first_number
         };
         *grant = Grant {
             number,
-            first,
+            first_number,
             interval: interval.clamp(INTERVAL_MIN, INTERVAL_MAX),
             next_keepalive: None,
         };
@@ -353,12 +353,12 @@ mod tests {
                 ..wire::KnownRoute::default()
             };
             leases.set_cluster(cluster_id);
-            leases.route_received(route, 0);
+            leases.store_route(route, 0);
             leases.known_route("catalog").unwrap().cluster_id
         };
         assert_eq!(receive_first_route_of(1), 1);
         assert_eq!(receive_first_route_of(2), 1);
-        leases.route_reported("catalog", 2);
+        leases.mark_route_reported("catalog", 2);
         assert_eq!(receive_first_route_of(2), 2);
     }
 }

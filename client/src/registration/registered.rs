@@ -26,8 +26,8 @@ use crate::registry::replicas::DEFAULT_TIMEOUT;
 pub(crate) const NO_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Backoff bounds for registration attempts.
-const RETRY_MIN: Duration = Duration::from_millis(100);
-const RETRY_MAX: Duration = Duration::from_secs(5);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// The backoff only resets once a lease has lasted this long, because every registration writes to
 /// the Raft log.
@@ -89,7 +89,7 @@ impl RegisteredInstance {
     /// Registers the instance, retrying transient errors for up to `limit`.
     pub(crate) async fn register_with_timeout(&self, limit: Duration) -> Result<(), Error> {
         let started = Instant::now();
-        let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut is_logged = false;
         loop {
             let remaining = limit.saturating_sub(started.elapsed());
@@ -157,7 +157,7 @@ impl RegisteredInstance {
         let leases = self.client.leases();
         wire::RegisterRequest {
             cluster_id: leases.cluster(),
-            first_lease: self.lease.first(),
+            first_lease: self.lease.first_number(),
             known_route: leases.known_route(&request.service),
             ..request
         }
@@ -178,8 +178,8 @@ impl RegisteredInstance {
         let leases = self.client.leases();
         let key = &self.lease.key;
         leases.set_cluster(registered.cluster_id);
-        leases.route_reported(&key.service, registered.cluster_id);
-        self.lease.granted(registered.lease, interval);
+        leases.mark_route_reported(&key.service, registered.cluster_id);
+        self.lease.store_grant(registered.lease, interval);
         leases.changed.notify_one();
 
         tracing::info!(
@@ -236,7 +236,7 @@ impl RegisteredInstance {
         let service = &self.lease.key.service;
         let instance = &self.lease.key.instance_id;
         let mut last_registration = Some(Instant::now());
-        let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
 
         loop {
             self.lease.lost.notified().await;
@@ -280,7 +280,8 @@ async fn current_revision(channel: ReplicaChannel) -> Result<Option<u64>, Status
     let request = wire::GetRevisionRequest { low_priority: true };
     match routing.get_revision(request).await {
         Ok(response) => Ok(Some(response.get_ref().revision)),
-        // Registering matters more than this protection, so a rejected read doesn't block it.
+        // The revision is only a safeguard against delayed requests, so register without it if the
+        // registry rejects the read.
         Err(status) => match status.code() {
             Code::PermissionDenied | Code::ResourceExhausted | Code::Unimplemented => Ok(None),
             _ => Err(status),

@@ -25,7 +25,7 @@ pub(super) struct Connector {
     /// Per-address connect timeout, including the TLS handshake.
     timeout: Arc<ConnectTimeout>,
     /// The last successful lookup, kept so that failover works during a DNS outage.
-    known: Mutex<Vec<SocketAddr>>,
+    cached_addresses: Mutex<Vec<SocketAddr>>,
 }
 
 impl Connector {
@@ -38,7 +38,7 @@ impl Connector {
             authority,
             credentials,
             timeout,
-            known: Mutex::default(),
+            cached_addresses: Mutex::default(),
         }
     }
 
@@ -74,18 +74,18 @@ impl Connector {
     }
 
     async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
-        let last_known = self.known.lock().clone();
+        let last_known = self.cached_addresses.lock().clone();
         let lookup = lookup_host(self.authority.as_str());
-        let found: Vec<SocketAddr> = if last_known.is_empty() {
+        let resolved: Vec<SocketAddr> = if last_known.is_empty() {
             lookup.await?.collect()
-        } else if let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup).await {
-            found.collect()
+        } else if let Ok(Ok(resolved)) = timeout(LOOKUP_TIMEOUT, lookup).await {
+            resolved.collect()
         } else {
             last_known
         };
 
-        self.known.lock().clone_from(&found);
-        Ok(found)
+        self.cached_addresses.lock().clone_from(&resolved);
+        Ok(resolved)
     }
 
     async fn connect_to(&self, address: SocketAddr) -> Result<ClientStream, ConnectError> {

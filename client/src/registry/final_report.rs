@@ -26,10 +26,10 @@ use crate::registry::replicas::{MESSAGE_BYTES_MAX, Replicas};
 use crate::registry::subscriptions::SharedSubscriptions;
 
 /// Timeout for sending a report, which bounds how long it can delay process exit.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Batching delay, so that dropping many balancers doesn't open a connection for each.
-const DELAY: Duration = Duration::from_secs(1);
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Sends a client's final load reports. Dropping it blocks while any remaining load is flushed.
 pub(crate) struct FinalReporter {
@@ -54,11 +54,11 @@ impl FinalReporter {
     pub(crate) async fn run(self, stop: CancellationToken) {
         let this = Arc::new(self);
         loop {
-            let ended = async {
-                this.subscriptions.ended.notified().await;
-                sleep(DELAY).await;
+            let watch_ended = async {
+                this.subscriptions.watch_ended.notified().await;
+                sleep(BATCH_DELAY).await;
             };
-            let is_last = stop.run_until_cancelled(ended).await.is_none();
+            let is_last = stop.run_until_cancelled(watch_ended).await.is_none();
 
             let reports = Arc::clone(&this);
             // During runtime shutdown, this closure either runs to completion or never starts. Take
@@ -70,7 +70,7 @@ impl FinalReporter {
         }
     }
 
-    /// Sends a report, blocking for up to [`TIMEOUT`].
+    /// Sends a report, blocking for up to [`SEND_TIMEOUT`].
     fn send(&self, loads: &[Arc<Loads>]) {
         let requests = final_report(&self.caller.borrow(), loads, Instant::now());
         if requests.is_empty() {
@@ -85,7 +85,7 @@ impl FinalReporter {
                 let replicas = self.replicas.with_new_connections();
                 let attempt = |channel| exchange(channel, requests.clone());
                 let retry = Retry::OnlyIfNotSent;
-                replicas.call("Watch", retry, TIMEOUT, attempt).await
+                replicas.call("Watch", retry, SEND_TIMEOUT, attempt).await
             });
             // Dropping the runtime would block on any outstanding DNS lookup.
             runtime.shutdown_background();

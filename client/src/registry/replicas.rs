@@ -50,13 +50,13 @@ const REFUSED_TIMEOUT: Duration = Duration::from_millis(1_000);
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
 /// Minimum per-attempt timeout for reads.
-const ATTEMPT_MIN: Duration = Duration::from_millis(250);
+const READ_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
 /// Minimum per-attempt timeout for writes.
 ///
 /// A leaderless replica waits for an election before responding. Timing out sooner would turn a
 /// definite failure into an unknown outcome.
-const CHANGE_ATTEMPT_MIN: Duration = Duration::from_millis(2_500);
+const WRITE_TIMEOUT_MIN: Duration = Duration::from_millis(2_500);
 
 /// The revocation list is cleared if no replica responds for this long. The next replica to respond
 /// resends it.
@@ -321,17 +321,17 @@ impl Replicas {
                 let position = connection.position;
                 let remaining = request.remaining();
 
-                // Don't retry a write on the same replica with less than `CHANGE_ATTEMPT_MIN` left,
+                // Don't retry a write on the same replica with less than `WRITE_TIMEOUT_MIN` left,
                 // because a timeout would make its outcome unknown.
                 let is_retry = request.errors[position].is_some();
-                let is_late = retry == Retry::Idempotent && remaining < CHANGE_ATTEMPT_MIN;
+                let is_late = retry == Retry::Idempotent && remaining < WRITE_TIMEOUT_MIN;
                 if remaining.is_zero() || (is_retry && is_late) {
-                    return Err(self.unavailable(&request));
+                    return Err(self.final_error(&request));
                 }
 
                 let mut timeout = attempt_timeout(retry, remaining);
                 if self.on_retry.is_some() {
-                    timeout = timeout.min(CHANGE_ATTEMPT_MIN);
+                    timeout = timeout.min(WRITE_TIMEOUT_MIN);
                 }
                 let endpoint = self.endpoint_at(position);
                 let response = self.attempt(timeout, remaining, attempt(channel)).await;
@@ -388,7 +388,7 @@ impl Replicas {
                 .end_round(&request, all_refused, &mut on_retry, &mut backoff)
                 .await;
             if should_give_up {
-                return Err(self.unavailable(&request));
+                return Err(self.final_error(&request));
             }
         }
     }
@@ -414,7 +414,7 @@ impl Replicas {
             && !should_give_up
             && let Some(on_retry) = on_retry.take()
         {
-            on_retry(&self.unavailable(request));
+            on_retry(&self.final_error(request));
         }
         self.inner
             .is_unavailable
@@ -539,7 +539,7 @@ impl Replicas {
     ///
     /// An unknown outcome takes priority, since the application needs to know that its write may
     /// have been applied.
-    fn unavailable(&self, request: &Request) -> Error {
+    fn final_error(&self, request: &Request) -> Error {
         let errors = AttemptErrors(request.errors.iter().flatten().cloned().collect());
         if request.may_be_processed {
             return Error::UnknownOutcome {
@@ -574,8 +574,8 @@ impl Request {
 /// Returns the timeout for one attempt. Retryable requests reserve time to try another replica.
 fn attempt_timeout(retry: Retry, remaining: Duration) -> Duration {
     match retry {
-        Retry::ReadOnly => (remaining / 2).max(ATTEMPT_MIN).min(remaining),
-        Retry::Idempotent => (remaining / 2).max(CHANGE_ATTEMPT_MIN).min(remaining),
+        Retry::ReadOnly => (remaining / 2).max(READ_TIMEOUT_MIN).min(remaining),
+        Retry::Idempotent => (remaining / 2).max(WRITE_TIMEOUT_MIN).min(remaining),
         Retry::OnlyIfNotSent => remaining,
     }
 }

@@ -20,10 +20,10 @@ pub(crate) struct SharedSubscriptions {
     /// Notified when a service is added or removed, or a balancer uses a new view.
     pub(crate) changed: Notify,
     /// Notified when a service is no longer watched.
-    pub(crate) ended: Notify,
+    pub(crate) watch_ended: Notify,
     /// Per-replica errors while TLS authentication with the registry is failing. Republished after
     /// every failed attempt to wake `wait_for_auth_error`.
-    untrusted: watch::Sender<Option<AttemptErrors>>,
+    auth_errors: watch::Sender<Option<AttemptErrors>>,
 }
 
 #[derive(Debug, Default)]
@@ -101,8 +101,8 @@ impl SharedSubscriptions {
     }
 
     /// Sets or clears the registry's TLS errors, logging a warning when they first appear.
-    pub(crate) fn set_untrusted(&self, errors: Option<AttemptErrors>) {
-        if self.untrusted.send_replace(errors.clone()).is_none()
+    pub(crate) fn set_auth_errors(&self, errors: Option<AttemptErrors>) {
+        if self.auth_errors.send_replace(errors.clone()).is_none()
             && let Some(errors) = errors
         {
             tracing::warn!("TLS authentication with the registry failed{errors}; retrying");
@@ -148,8 +148,8 @@ impl Subscription {
     }
 
     /// Returns an error if TLS authentication with the registry is currently failing.
-    pub(crate) fn untrusted(&self) -> Option<Error> {
-        let errors = self.shared.untrusted.borrow().clone()?;
+    pub(crate) fn auth_error(&self) -> Option<Error> {
+        let errors = self.shared.auth_errors.borrow().clone()?;
         let request = "Watch";
         Some(Error::Unauthenticated { request, errors })
     }
@@ -158,9 +158,9 @@ impl Subscription {
     ///
     /// Earlier failures are ignored, because the certificate files may have been fixed since.
     pub(crate) async fn wait_for_auth_error(&self) -> Error {
-        let mut attempts = self.shared.untrusted.subscribe();
+        let mut attempts = self.shared.auth_errors.subscribe();
         while attempts.changed().await.is_ok() {
-            if let Some(error) = self.untrusted() {
+            if let Some(error) = self.auth_error() {
                 return error;
             }
         }
@@ -172,9 +172,9 @@ impl Subscription {
     }
 
     /// Reports that this balancer now routes with `revision`, so that it can be acked.
-    pub(crate) fn view_applied(&self, revision: u64, source: Source) {
+    pub(crate) fn mark_view_applied(&self, revision: u64, source: Source) {
         let subscriptions = &mut self.shared.lock().subscriptions;
-        subscriptions.view_applied(&self.service, self.subscriber, revision, source);
+        subscriptions.mark_view_applied(&self.service, self.subscriber, revision, source);
         self.shared.changed.notify_one();
     }
 }
@@ -187,7 +187,7 @@ impl Drop for Subscription {
             .unsubscribe(&self.service, self.subscriber)
         {
             state.published.remove(&self.service);
-            self.shared.ended.notify_one();
+            self.shared.watch_ended.notify_one();
         }
         drop(state);
         self.shared.changed.notify_one();

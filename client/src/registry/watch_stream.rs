@@ -66,7 +66,7 @@ pub(crate) async fn run(
     let responses = replicas
         .attempt(OPEN_TIMEOUT, Duration::MAX, opened)
         .await?;
-    subscriptions.set_untrusted(None);
+    subscriptions.set_auth_errors(None);
 
     let mut graceful = GracefulClose(None);
     let responses = graceful.0.insert(responses.into_inner());

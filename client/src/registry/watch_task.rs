@@ -26,7 +26,7 @@ use crate::registry::watch_stream;
 struct FailedConnections {
     count: usize,
     /// The most recent TLS error from each endpoint that had one.
-    untrusted: Vec<AttemptError>,
+    auth_errors: Vec<AttemptError>,
 }
 
 /// Runs until `stop` is canceled, keeping a stream open only while services are being watched.
@@ -55,19 +55,20 @@ pub(crate) async fn run(
 
             let span = tracing::debug_span!("watch", replica = %endpoint);
             span.in_scope(|| tracing::debug!("opening watch stream"));
-            let ended = tokio::select! {
-                ended = watch_stream::run(&mut protocol, &subscriptions, &replicas, channel)
-                    .instrument(span.clone()) => ended,
+            let result = tokio::select! {
+                result = watch_stream::run(&mut protocol, &subscriptions, &replicas, channel)
+                    .instrument(span.clone()) => result,
                 // The caller's release is only sent in `Hello`, so changing it requires a new
                 // stream.
                 Ok(()) = caller.changed() => continue,
             };
 
-            failed.record(endpoint, ended.as_ref().err());
-            subscriptions.set_untrusted(failed.untrusted(&replicas));
-            let reason = ended.unwrap_or_else(|status| DisconnectReason::Broken(describe(&status)));
+            failed.record(endpoint, result.as_ref().err());
+            subscriptions.set_auth_errors(failed.auth_errors(&replicas));
+            let reason =
+                result.unwrap_or_else(|status| DisconnectReason::Broken(describe(&status)));
             let was_established = protocol.is_established();
-            span.in_scope(|| log(&reason, was_established, endpoint));
+            span.in_scope(|| log_disconnect(&reason, was_established, endpoint));
 
             let at = (position, Instant::now());
             let delay = reconnect.on_disconnect(at, &reason, was_established, &mut rand::rng());
@@ -97,19 +98,20 @@ impl FailedConnections {
 
         self.count += 1;
         if is_unauthenticated(status) {
-            self.untrusted.retain(|known| known.endpoint != endpoint);
-            self.untrusted.push(attempt_error(endpoint, status));
+            self.auth_errors.retain(|known| known.endpoint != endpoint);
+            self.auth_errors.push(attempt_error(endpoint, status));
         }
     }
 
     /// Returns the TLS errors, if any, once every endpoint has failed.
-    fn untrusted(&self, replicas: &Replicas) -> Option<AttemptErrors> {
+    fn auth_errors(&self, replicas: &Replicas) -> Option<AttemptErrors> {
         let all_failed = self.count >= replicas.attempts_per_round();
-        (all_failed && !self.untrusted.is_empty()).then(|| AttemptErrors(self.untrusted.clone()))
+        (all_failed && !self.auth_errors.is_empty())
+            .then(|| AttemptErrors(self.auth_errors.clone()))
     }
 }
 
-fn log(reason: &DisconnectReason, was_established: bool, replica: &str) {
+fn log_disconnect(reason: &DisconnectReason, was_established: bool, replica: &str) {
     match reason {
         DisconnectReason::Idle => {}
         DisconnectReason::GoingAway(_) => tracing::debug!(%replica, "the replica is shutting down"),

@@ -30,9 +30,9 @@ struct Session {
     shared: Arc<Shared>,
     sender: mpsc::Sender<Result<wire::WatchResponse, Status>>,
     /// The stream's ID, assigned when the client sends `Hello`.
-    stream: Option<u64>,
+    stream_id: Option<u64>,
     /// The last revision sent for each subscribed service.
-    sent: BTreeMap<String, u64>,
+    sent_revisions: BTreeMap<String, u64>,
 }
 
 #[tonic::async_trait]
@@ -47,8 +47,8 @@ impl Discovery for FakeDiscovery {
         let session = Session {
             shared: Arc::clone(&self.0),
             sender,
-            stream: None,
-            sent: BTreeMap::new(),
+            stream_id: None,
+            sent_revisions: BTreeMap::new(),
         };
         tokio::spawn(session.run(request.into_inner()));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
@@ -60,7 +60,7 @@ impl Discovery for FakeDiscovery {
     ) -> Result<Response<wire::ResolveResponse>, Status> {
         let service = request.into_inner().service;
         let state = self.0.state();
-        let found = state.service(&service).map(FakeService::update);
+        let found = state.service(&service).map(FakeService::encode_view);
         let update = found
             .ok_or_else(|| Status::not_found(format!("service {service} is not registered")))?;
         Ok(Response::new(wire::ResolveResponse {
@@ -111,22 +111,22 @@ impl Session {
             }
         }
 
-        if let Some(stream) = self.stream {
-            self.shared.update(|state| state.disconnected(stream));
+        if let Some(stream_id) = self.stream_id {
+            self.shared.update(|state| state.remove_caller(stream_id));
         }
     }
 
     /// Handles a request, returning `false` if the stream should close.
     async fn on_request(&mut self, request: RequestKind) -> bool {
-        let Some(stream) = self.stream else {
+        let Some(stream_id) = self.stream_id else {
             let RequestKind::Hello(hello) = request else {
                 let status = Status::invalid_argument("the first message must be hello");
                 let _ = self.sender.send(Err(status)).await;
                 return false;
             };
 
-            let (stream, welcome) = self.shared.update(|state| state.welcome(hello));
-            self.stream = Some(stream);
+            let (stream_id, welcome) = self.shared.update(|state| state.add_caller(hello));
+            self.stream_id = Some(stream_id);
             return self.send(ResponseKind::Welcome(welcome)).await;
         };
 
@@ -134,10 +134,11 @@ impl Session {
         match request {
             RequestKind::Subscribe(known) => {
                 let response = shared.update(|state| {
-                    state.subscribed(stream, &known.service);
+                    state.subscribe_caller(stream_id, &known.service);
                     state.view_response(&known.service)
                 });
-                self.sent.insert(known.service.clone(), revision(&response));
+                self.sent_revisions
+                    .insert(known.service.clone(), revision(&response));
 
                 let is_known = matches!(&response, ResponseKind::View(view)
                     if view.revision == known.known_revision
@@ -153,11 +154,13 @@ impl Session {
                 return self.send(response).await;
             }
             RequestKind::Unsubscribe(unsubscribe) => {
-                self.sent.remove(&unsubscribe.service);
-                shared.update(|state| state.unsubscribed(stream, &unsubscribe.service));
+                self.sent_revisions.remove(&unsubscribe.service);
+                shared.update(|state| state.unsubscribe_caller(stream_id, &unsubscribe.service));
             }
-            RequestKind::Ack(ack) => shared.update(|state| state.acknowledged(stream, &ack)),
-            RequestKind::LoadReports(reports) => shared.update(|state| state.reported(reports)),
+            RequestKind::Ack(ack) => shared.update(|state| state.record_ack(stream_id, &ack)),
+            RequestKind::LoadReports(reports) => {
+                shared.update(|state| state.record_load_reports(reports))
+            }
             RequestKind::Hello(_) => return false,
         }
         true
@@ -165,11 +168,13 @@ impl Session {
 
     /// Sends any changed views, returning `false` if the stream has closed.
     async fn send_changes(&mut self) -> bool {
-        let services: Vec<String> = self.sent.keys().cloned().collect();
+        let services: Vec<String> = self.sent_revisions.keys().cloned().collect();
         for service in services {
             let response = self.shared.state().view_response(&service);
             let newest = revision(&response);
-            if self.sent.insert(service, newest) != Some(newest) && !self.send(response).await {
+            if self.sent_revisions.insert(service, newest) != Some(newest)
+                && !self.send(response).await
+            {
                 return false;
             }
         }

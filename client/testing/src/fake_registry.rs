@@ -35,7 +35,7 @@ const BIND_BACKOFF: Duration = Duration::from_millis(5);
 const BACKLOG: usize = 16;
 
 /// The initial cluster ID.
-const CLUSTER: u64 = 1;
+const INITIAL_CLUSTER_ID: u64 = 1;
 
 /// An in-process, single-replica registry that a test controls.
 ///
@@ -52,7 +52,7 @@ pub struct FakeRegistry {
 #[derive(Debug)]
 struct ServerHandle {
     mode: watch::Sender<Mode>,
-    accepting: JoinHandle<()>,
+    accept_task: JoinHandle<()>,
     serving: JoinHandle<()>,
 }
 
@@ -64,7 +64,7 @@ impl FakeRegistry {
     /// Returns an error if no port can be bound.
     pub async fn start() -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
-        shared.state().cluster = CLUSTER;
+        shared.state().cluster = INITIAL_CLUSTER_ID;
 
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
@@ -252,7 +252,7 @@ impl ServerHandle {
         let (sender, incoming) = mpsc::channel(BACKLOG);
 
         let modes = mode.clone();
-        let accepting = tokio::spawn(async move {
+        let accept_task = tokio::spawn(async move {
             loop {
                 let Ok((stream, _)) = listener.accept().await else {
                     // Errors such as running out of file descriptors are temporary.
@@ -280,17 +280,17 @@ impl ServerHandle {
 
         Self {
             mode,
-            accepting,
+            accept_task,
             serving,
         }
     }
 
     async fn stop(mut self) {
         self.mode.send_replace(Mode::Reset);
-        self.accepting.abort();
+        self.accept_task.abort();
         self.serving.abort();
         // Wait for the listener to be dropped, so that new connections are refused on return.
-        let _ = (&mut self.accepting).await;
+        let _ = (&mut self.accept_task).await;
         let _ = (&mut self.serving).await;
     }
 }
@@ -298,7 +298,7 @@ impl ServerHandle {
 impl Drop for ServerHandle {
     fn drop(&mut self) {
         self.mode.send_replace(Mode::Reset);
-        self.accepting.abort();
+        self.accept_task.abort();
         self.serving.abort();
     }
 }

@@ -195,8 +195,8 @@ impl FakeService {
             _ => revision,
         };
 
-        let earlier = before.map_or(&[][..], |before| &before.bucket_order);
-        let position = |group: &String| earlier.iter().position(|other| other == group);
+        let previous_order = before.map_or(&[][..], |before| &before.bucket_order);
+        let position = |group: &String| previous_order.iter().position(|other| other == group);
         self.bucket_order = self.weights.keys().cloned().collect();
         self.bucket_order
             .sort_by_key(|group| (position(group), self.weights.get(group)));
@@ -210,7 +210,7 @@ impl FakeService {
     }
 
     /// Encodes the service's view in wire format.
-    pub(crate) fn update(&self) -> wire::ViewUpdate {
+    pub(crate) fn encode_view(&self) -> wire::ViewUpdate {
         let names: BTreeSet<&String> = self
             .weights
             .keys()

@@ -16,7 +16,7 @@ use crate::fake_service::{FakeInstance, FakeService};
 use trimtab_client::Error;
 
 /// Default lease TTL.
-const TTL: Duration = Duration::from_secs(15);
+const DEFAULT_TTL: Duration = Duration::from_secs(15);
 
 const DEFAULT_CAPACITY: u32 = 100;
 
@@ -45,7 +45,7 @@ pub(crate) struct State {
     /// Connected callers, keyed by watch stream ID.
     callers: BTreeMap<u64, Caller>,
     /// The most recently assigned watch stream ID.
-    streams: u64,
+    last_stream_id: u64,
     /// Keyed by service and instance ID.
     leases: BTreeMap<(String, String), Lease>,
     /// Keyed by service and group.
@@ -120,14 +120,14 @@ impl State {
     pub(crate) fn recreate_cluster(&mut self, cluster: u64) {
         *self = Self {
             cluster,
-            streams: self.streams,
+            last_stream_id: self.last_stream_id,
             ..Self::default()
         };
     }
 
     pub(crate) fn view_response(&self, service: &str) -> ResponseKind {
         match self.services.get(service) {
-            Some(found) => ResponseKind::View(found.update()),
+            Some(found) => ResponseKind::View(found.encode_view()),
             None => ResponseKind::Absent(wire::Absent {
                 service: service.to_owned(),
                 revision: self.revision,
@@ -148,8 +148,8 @@ impl State {
 // === impl State: callers ===
 
 impl State {
-    pub(crate) fn welcome(&mut self, hello: wire::Hello) -> (u64, wire::Welcome) {
-        self.streams += 1;
+    pub(crate) fn add_caller(&mut self, hello: wire::Hello) -> (u64, wire::Welcome) {
+        self.last_stream_id += 1;
         let caller = Caller {
             id: hello.caller_id,
             name: hello.name,
@@ -157,7 +157,7 @@ impl State {
             zone: hello.zone,
             services: BTreeMap::new(),
         };
-        self.callers.insert(self.streams, caller);
+        self.callers.insert(self.last_stream_id, caller);
 
         let welcome = wire::Welcome {
             replica_id: 1,
@@ -165,29 +165,29 @@ impl State {
             cluster_id: self.cluster,
             ..wire::Welcome::default()
         };
-        (self.streams, welcome)
+        (self.last_stream_id, welcome)
     }
 
-    pub(crate) fn subscribed(&mut self, stream: u64, service: &str) {
-        if let Some(caller) = self.callers.get_mut(&stream) {
+    pub(crate) fn subscribe_caller(&mut self, stream_id: u64, service: &str) {
+        if let Some(caller) = self.callers.get_mut(&stream_id) {
             caller.services.entry(service.to_owned()).or_default();
         }
     }
 
-    pub(crate) fn unsubscribed(&mut self, stream: u64, service: &str) {
-        if let Some(caller) = self.callers.get_mut(&stream) {
+    pub(crate) fn unsubscribe_caller(&mut self, stream_id: u64, service: &str) {
+        if let Some(caller) = self.callers.get_mut(&stream_id) {
             caller.services.remove(service);
         }
     }
 
-    pub(crate) fn acknowledged(&mut self, stream: u64, ack: &wire::Ack) {
-        let caller = self.callers.get_mut(&stream);
+    pub(crate) fn record_ack(&mut self, stream_id: u64, ack: &wire::Ack) {
+        let caller = self.callers.get_mut(&stream_id);
         if let Some(confirmed) = caller.and_then(|caller| caller.services.get_mut(&ack.service)) {
             *confirmed = ack.revision.max(*confirmed);
         }
     }
 
-    pub(crate) fn reported(&mut self, reports: wire::LoadReports) {
+    pub(crate) fn record_load_reports(&mut self, reports: wire::LoadReports) {
         for report in reports.instance_errors {
             let instance = (report.service, report.instance_id);
             let errors = self.instance_errors.entry(instance).or_default();
@@ -210,8 +210,8 @@ impl State {
         }
     }
 
-    pub(crate) fn disconnected(&mut self, stream: u64) {
-        self.callers.remove(&stream);
+    pub(crate) fn remove_caller(&mut self, stream_id: u64) {
+        self.callers.remove(&stream_id);
     }
 
     /// Returns how many callers have acknowledged a revision of these services.
@@ -271,7 +271,7 @@ impl State {
             ));
         }
 
-        let ttl = request.ttl.as_ref().and_then(parse).unwrap_or(TTL);
+        let ttl = request.ttl.as_ref().and_then(parse).unwrap_or(DEFAULT_TTL);
         let others = request.others;
         let instance = FakeInstance {
             id: requested.id.clone(),
@@ -349,7 +349,7 @@ impl State {
         &mut self,
         request: &wire::SetStatusRequest,
     ) -> Result<wire::SetStatusResponse, Status> {
-        let (service, id) = self.holder(request.lease.as_ref())?;
+        let (service, id) = self.lease_holder(request.lease.as_ref())?;
         let status = match request.status() {
             status @ (InstanceStatus::Starting
             | InstanceStatus::Ready
@@ -369,7 +369,7 @@ impl State {
     }
 
     pub(crate) fn deregister(&mut self, request: &wire::DeregisterRequest) -> u64 {
-        match self.holder(request.lease.as_ref()) {
+        match self.lease_holder(request.lease.as_ref()) {
             Ok((service, id)) => self.expire(&service, &id),
             Err(_) => self.revision,
         }
@@ -390,7 +390,7 @@ impl State {
     }
 
     /// Returns the service and ID of the instance that holds `lease`.
-    fn holder(&self, lease: Option<&wire::LeaseRef>) -> Result<(String, String), Status> {
+    fn lease_holder(&self, lease: Option<&wire::LeaseRef>) -> Result<(String, String), Status> {
         let lease = lease.ok_or_else(|| Status::invalid_argument("lease is required"))?;
         let key = (lease.service.clone(), lease.instance_id.clone());
         let number = self.leases.get(&key).map(|lease| lease.number);

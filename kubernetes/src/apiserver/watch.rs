@@ -57,8 +57,8 @@ pub(crate) async fn run(
     );
 
     let (nodes, desired_nodes) = watch::channel(BTreeSet::new());
-    let (read_zones, mut zones) = watch::channel(HashMap::new());
-    let read = zones::run(client, desired_nodes, read_zones);
+    let (zones_tx, mut zones) = watch::channel(HashMap::new());
+    let zone_lookups = zones::run(client, desired_nodes, zones_tx);
 
     let publish = async move {
         let mut updates = Vec::new();
@@ -80,16 +80,16 @@ pub(crate) async fn run(
                 warnings.send_replace(warning_writes(&inventory));
             }
 
-            let built = {
+            let new_sets = {
                 let zones = zones.borrow();
-                inventory.sets(|node| zones.get(node).map(String::as_str), Timestamp::now())
+                inventory.build_sets(|node| zones.get(node).map(String::as_str), Timestamp::now())
             };
-            let _previous = sets.send_replace(built);
+            let _previous = sets.send_replace(new_sets);
             sleep(REBUILD_INTERVAL_MIN).await;
         }
     };
 
-    tokio::join!(watches, lists, read, publish);
+    tokio::join!(watches, lists, zone_lookups, publish);
 }
 
 fn warning_writes(inventory: &Inventory) -> DesiredWrites {
@@ -126,19 +126,20 @@ async fn list_services(client: Client, namespace: String, updates: Updates) {
 
 /// Watches a namespace's Pods, starting a new watcher after each failure.
 ///
-/// The old watcher would resume without relisting, leaving no signal that it had recovered.
+/// A completed Pod list is the only signal that a watch has recovered. A failed watcher can't be
+/// reused, because it would resume without listing the Pods again.
 async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
     let mut backoff = BACKOFF_MIN;
-    let mut logged = String::new();
+    let mut last_logged_problem = String::new();
     loop {
         let started = Instant::now();
         let pods = Api::namespaced(client.clone(), &namespace);
         let (error, was_listed) = watch_until_failure(pods, &namespace, &updates).await;
 
         let problem = format!("failed to watch Pods in namespace {namespace}: {error}");
-        if was_listed || problem != logged {
+        if was_listed || problem != last_logged_problem {
             tracing::warn!("{problem}; leaving the namespace's instances unchanged");
-            logged.clone_from(&problem);
+            last_logged_problem.clone_from(&problem);
         }
         let failed = (namespace.clone(), Update::Failed(problem));
         let _stopping = updates.send(failed).await;

@@ -25,7 +25,10 @@ const CONCURRENT_WRITES_MAX: usize = 8;
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Desired writes, keyed by namespace or service so that each batch can be replaced independently.
+/// The API server writes that should be performed, in batches that can be replaced independently.
+///
+/// Pod warnings have one batch per namespace. Readiness gates and registry rejections have one
+/// batch per service.
 pub(crate) type DesiredWrites = BTreeMap<String, Vec<Write>>;
 
 /// An idempotent API server request.
@@ -59,7 +62,7 @@ pub(crate) async fn reconcile(client: Client, mut desired: watch::Receiver<Desir
                 Progress::Failed { at, backoff } if at.elapsed() >= backoff => Some(backoff),
                 Progress::Failed { .. } | Progress::Done { .. } => continue,
             };
-            attempts.push(attempt(client.clone(), write.clone(), backoff));
+            attempts.push(attempt_write(client.clone(), write.clone(), backoff));
         }
 
         let attempts = stream::iter(attempts).buffer_unordered(CONCURRENT_WRITES_MAX);
@@ -73,14 +76,14 @@ pub(crate) async fn reconcile(client: Client, mut desired: watch::Receiver<Desir
 
 /// Attempts a write. To avoid log spam, a failure is only logged on the first attempt, when
 /// `last_backoff` is `None`.
-async fn attempt(
+async fn attempt_write(
     client: Client,
     write: Write,
     last_backoff: Option<Duration>,
 ) -> (Write, Progress) {
     let result = match &write {
         Write::OpenGate(pod) => open_gate(client, pod).await,
-        Write::Warn(pod, warning) => warn(client, pod, warning).await,
+        Write::Warn(pod, warning) => record_warning(client, pod, warning).await,
     };
     let error = match result {
         Ok(()) => return (write, Progress::Done { at: Instant::now() }),
@@ -122,7 +125,7 @@ async fn open_gate(client: Client, pod: &PodRef) -> kube::Result<()> {
     Ok(())
 }
 
-async fn warn(client: Client, pod: &PodRef, warning: &Warning) -> kube::Result<()> {
+async fn record_warning(client: Client, pod: &PodRef, warning: &Warning) -> kube::Result<()> {
     let object = ObjectReference {
         api_version: Some("v1".to_owned()),
         kind: Some("Pod".to_owned()),

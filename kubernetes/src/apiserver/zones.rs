@@ -15,9 +15,9 @@ const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// How long a new Pod waits for its zone. This is generous so that a controller starting against a
 /// slow API server doesn't clear every instance's zone.
-const READ_TIMEOUT: Duration = Duration::from_secs(15);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const CONCURRENT_READS_MAX: usize = 32;
+const CONCURRENT_LOOKUPS_MAX: usize = 32;
 
 const REFRESH_AFTER_SUCCESS: Duration = Duration::from_secs(600);
 const REFRESH_AFTER_FAILURE: Duration = Duration::from_secs(60);
@@ -32,7 +32,7 @@ struct Zones {
 struct Entry {
     zone: String,
     /// When the next lookup is due, or `None` if it's due immediately.
-    read_at: Option<Instant>,
+    refresh_at: Option<Instant>,
 }
 
 /// Publishes each `desired` Node's zone, which is empty if the Node has no zone label or has never
@@ -48,7 +48,7 @@ pub(super) async fn run(
     };
     loop {
         let nodes = desired.borrow_and_update().clone();
-        zones.read(nodes).await;
+        zones.refresh(nodes).await;
         published.send_replace(
             zones
                 .nodes
@@ -65,28 +65,28 @@ pub(super) async fn run(
 impl Zones {
     /// Refreshes any of `nodes` that are due and evicts Nodes not in the set. A failed lookup keeps
     /// the cached zone.
-    async fn read(&mut self, nodes: BTreeSet<String>) {
+    async fn refresh(&mut self, nodes: BTreeSet<String>) {
         let now = Instant::now();
         self.nodes.retain(|node, _| nodes.contains(node.as_str()));
 
-        let mut reads = Vec::new();
+        let mut lookups = Vec::new();
         for node in nodes {
             let entry = self.nodes.entry(node.clone()).or_default();
-            if entry.read_at <= Some(now) {
+            if entry.refresh_at <= Some(now) {
                 // Schedule a retry up front. A successful lookup overwrites it below.
-                entry.read_at = Some(now + REFRESH_AFTER_FAILURE);
-                reads.push(read_zone(self.api.clone(), node));
+                entry.refresh_at = Some(now + REFRESH_AFTER_FAILURE);
+                lookups.push(look_up_zone(self.api.clone(), node));
             }
         }
 
-        let mut missing = reads.len();
+        let mut missing = lookups.len();
         let mut failure = None;
-        let mut reads = stream::iter(reads).buffer_unordered(CONCURRENT_READS_MAX);
-        while let Ok(Some(result)) = timeout_at(now + READ_TIMEOUT, reads.next()).await {
+        let mut lookups = stream::iter(lookups).buffer_unordered(CONCURRENT_LOOKUPS_MAX);
+        while let Ok(Some(result)) = timeout_at(now + LOOKUP_TIMEOUT, lookups.next()).await {
             match result {
                 Ok((node, zone)) => {
-                    let read_at = Some(now + REFRESH_AFTER_SUCCESS);
-                    self.nodes.insert(node, Entry { zone, read_at });
+                    let refresh_at = Some(now + REFRESH_AFTER_SUCCESS);
+                    self.nodes.insert(node, Entry { zone, refresh_at });
                     missing -= 1;
                 }
                 Err(error) => failure = Some(describe(&error)),
@@ -94,14 +94,14 @@ impl Zones {
         }
 
         if missing > 0 {
-            let failure = failure.unwrap_or_else(|| format!("timed out after {READ_TIMEOUT:?}"));
+            let failure = failure.unwrap_or_else(|| format!("timed out after {LOOKUP_TIMEOUT:?}"));
             tracing::warn!(nodes = missing, "failed to look up Node zones: {failure}");
         }
     }
 }
 
 /// Returns a Node's name and zone, retrying on every error except 403 Forbidden.
-async fn read_zone(api: Api<Node>, node: String) -> kube::Result<(String, String)> {
+async fn look_up_zone(api: Api<Node>, node: String) -> kube::Result<(String, String)> {
     let metadata = loop {
         match api.get_metadata_opt(&node).await {
             Ok(metadata) => break metadata,

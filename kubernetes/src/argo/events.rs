@@ -18,7 +18,11 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
         .filter(|(_, canary)| *canary == argo.new.group)?;
     let matches_pause = argo.pause.as_ref() == Some(&rollout.reason);
     // Don't report an earlier attempt's verdict during a retry.
-    if !(is_live(rollout) || matches_pause || argo.is_aborted || service.completed().is_some()) {
+    if !(is_live(rollout)
+        || matches_pause
+        || argo.is_aborted
+        || service.completed_rollout().is_some())
+    {
         return None;
     }
 
@@ -63,7 +67,7 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
                 commands("promote")
             ),
         ),
-        RolloutState::Completed if service.completed().is_none() => return None,
+        RolloutState::Completed if service.completed_rollout().is_none() => return None,
         RolloutState::Completed if rollout.cause() == RolloutCause::Operator => Event::warning(
             "NotAnalyzed",
             format!("Not analyzed: {canary} was {reason}"),
@@ -87,7 +91,11 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
 }
 
 /// Returns an Event for a completed action, unless [`progress`] already covers it.
-pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> Option<Event> {
+pub(super) fn for_completed_action(
+    action: &Action,
+    argo: &Releases,
+    before: &ServiceState,
+) -> Option<Event> {
     let stable = &argo.stable.group;
     let new = &argo.new.group;
     let switched_message =
@@ -117,7 +125,7 @@ pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> 
                  and will be the control for {new}"
             ),
         ),
-        (Action::ResumeArgo, _) if before.completed().is_none() => Event::warning(
+        (Action::ResumeArgo, _) if before.completed_rollout().is_none() => Event::warning(
             "NotAnalyzed",
             format!("Not analyzed: {new} reached 100% of traffic without a rollout"),
         ),
@@ -187,7 +195,7 @@ pub(super) fn switched_manually(argo: &Releases, service: &ServiceState, delay: 
         "{new} now receives 100% of traffic. The old release will be torn down {seconds}s \
              after the switch"
     );
-    match service.completed() {
+    match service.completed_rollout() {
         Some(_) => Event::normal("TeardownScheduled", message),
         None => Event::warning("NotAnalyzed", format!("Not analyzed: {message}")),
     }

@@ -60,11 +60,15 @@ impl Controller {
             Action::TearDownStable => self.tear_down_stable(releases, state).await,
             // Argo's own CLI never patches this field, so the acceptance suite verifies it against
             // a real Argo controller.
-            Action::MakeStable(hash) => return self.patch(argo, json!({ "stableRS": hash })).await,
-            Action::ResumeArgo => {
-                return self.patch(argo, json!({ "pauseConditions": null })).await;
+            Action::MakeStable(hash) => {
+                return self.patch_status(argo, json!({ "stableRS": hash })).await;
             }
-            Action::AbortArgo => return self.patch(argo, json!({ "abort": true })).await,
+            Action::ResumeArgo => {
+                return self
+                    .patch_status(argo, json!({ "pauseConditions": null }))
+                    .await;
+            }
+            Action::AbortArgo => return self.patch_status(argo, json!({ "abort": true })).await,
         };
 
         match result {
@@ -169,7 +173,7 @@ impl Controller {
     /// Patches the Rollout's status subresource, as Argo's CLI does.
     ///
     /// The patch is conditional on `resourceVersion`. Returns `false` if the Rollout has changed.
-    async fn patch(&self, argo: &ArgoRollout, status: Value) -> Result<bool, ExecuteError> {
+    async fn patch_status(&self, argo: &ArgoRollout, status: Value) -> Result<bool, ExecuteError> {
         let patch =
             json!({ "metadata": { "resourceVersion": argo.resource_version() }, "status": status });
         let api = self.api(&argo.namespace().unwrap_or_default());

@@ -123,8 +123,9 @@ pub(super) fn warnings(argo: &ArgoRollout) -> Vec<Event> {
         warnings.push(Event::warning("UnsupportedStrategy", message));
     }
 
-    // Unless `canaryService` still selects a superseded release, Argo scales it down before the
-    // sync controller can mark it as stable.
+    // When a new commit supersedes a release that is serving traffic, the sync controller needs
+    // time to mark that release as stable. Argo only keeps its Pods running in the meantime if
+    // `canaryService` still selects them.
     if !canary["canaryService"].is_string() {
         let message = "canaryService is not set, so deploying again before the Rollout is Healthy makes \
              Argo delete Pods that are serving traffic. Set canaryService to a Service that \

@@ -25,7 +25,7 @@ pub(crate) struct Rejections(HashMap<String, Rejection>);
 #[derive(Debug)]
 struct Rejection {
     attempt: Attempt,
-    at: Instant,
+    rejected_at: Instant,
     backoff: Duration,
 }
 
@@ -34,12 +34,13 @@ impl Rejections {
     /// are unchanged.
     pub(super) fn is_due(&self, uid: &str, attempt: &Attempt, now: Instant) -> bool {
         let last = self.0.get(uid).filter(|last| last.attempt == *attempt);
-        last.is_none_or(|last| now >= last.at + last.backoff)
+        last.is_none_or(|last| now >= last.rejected_at + last.backoff)
     }
 
     pub(super) fn record(&mut self, uid: String, attempt: Attempt, now: Instant) {
         // Expire old entries so that deleted Rollouts don't accumulate.
-        self.0.retain(|_, last| now < last.at + 2 * BACKOFF_MAX);
+        self.0
+            .retain(|_, last| now < last.rejected_at + 2 * BACKOFF_MAX);
 
         let last = self.0.get(&uid).filter(|last| last.attempt == attempt);
         let backoff = last.map_or(BACKOFF_MIN, |last| BACKOFF_MAX.min(2 * last.backoff));
@@ -47,7 +48,7 @@ impl Rejections {
             uid,
             Rejection {
                 attempt,
-                at: now,
+                rejected_at: now,
                 backoff,
             },
         );

@@ -37,6 +37,7 @@ pub(super) struct Releases {
 #[derive(Debug, Clone)]
 pub(super) struct Release {
     pub(super) group: String,
+    /// The number of ready Pods.
     pub(super) ready: usize,
 }
 

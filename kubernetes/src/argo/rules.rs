@@ -20,7 +20,7 @@ pub(super) struct Decision {
 type Next = Result<Option<Action>, Event>;
 
 pub(super) fn decide(argo: &Releases, service: &ServiceState) -> Decision {
-    if let Some(problem) = other_owner(argo, service) {
+    if let Some(problem) = ownership_conflict(argo, service) {
         return Decision {
             action: None,
             events: vec![not_managed(&problem)],
@@ -32,7 +32,7 @@ pub(super) fn decide(argo: &Releases, service: &ServiceState) -> Decision {
         events.push(events::invalid_plan(error));
     }
 
-    let action = match next(argo, service) {
+    let action = match next_action(argo, service) {
         Ok(action) => action,
         Err(event) => {
             events.push(event);
@@ -45,7 +45,7 @@ pub(super) fn decide(argo: &Releases, service: &ServiceState) -> Decision {
 /// Returns why the Rollout may not control the service, if it isn't the service's sole owner.
 ///
 /// Any Pod can carry any service label, so the label alone doesn't prove ownership.
-fn other_owner(argo: &Releases, service: &ServiceState) -> Option<String> {
+fn ownership_conflict(argo: &Releases, service: &ServiceState) -> Option<String> {
     let name = &argo.service;
     let origin = &argo.origin;
     if service.status.instances.is_empty() {
@@ -75,7 +75,7 @@ fn other_owner(argo: &Releases, service: &ServiceState) -> Option<String> {
         })
 }
 
-fn next(argo: &Releases, service: &ServiceState) -> Next {
+fn next_action(argo: &Releases, service: &ServiceState) -> Next {
     let stable = argo.stable.group.as_str();
     let new = argo.new.group.as_str();
     let is_desired = |group: &str| group == stable || (group == new && !argo.is_aborted);
@@ -100,7 +100,7 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
             return Ok(Some(Action::RollBack(rollout.id)));
         }
         if is_live(rollout) && !is_desired(canary) {
-            return switch(argo, service);
+            return decide_switch(argo, service);
         }
         if is_live(rollout) {
             let must_pause = argo.is_paused_by_user && rollout.state() != RolloutState::Paused;
@@ -113,7 +113,7 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
 
     let weights = &service.status.route().weights;
     if weights.iter().any(|weight| !is_desired(&weight.group)) {
-        return switch(argo, service);
+        return decide_switch(argo, service);
     }
 
     handle_pause(argo, service)
@@ -136,9 +136,9 @@ fn handle_pause(argo: &Releases, service: &ServiceState) -> Next {
         .iter()
         .any(|rollout| rollout.reason == *pause);
     if service.has_all_traffic(new) {
-        finish(argo, service)
+        decide_finish(argo, service)
     } else if !has_started {
-        start(argo, service)
+        decide_start(argo, service)
     } else if service.weight(new) == 0 {
         Ok(Some(Action::AbortArgo))
     } else {
@@ -168,7 +168,7 @@ fn replaced_before_teardown<'a>(argo: &'a Releases, service: &ServiceState) -> O
     (group != stable && group != new).then_some(hash)
 }
 
-fn start(argo: &Releases, service: &ServiceState) -> Next {
+fn decide_start(argo: &Releases, service: &ServiceState) -> Next {
     let mut analyzed = service.rollouts.iter().flat_map(|rollout| &rollout.targets);
     if service.is_rolled_back(&argo.new.group)
         && !analyzed.any(|target| target.canary == argo.new.group)
@@ -185,7 +185,7 @@ fn start(argo: &Releases, service: &ServiceState) -> Next {
 
 /// Switches to the stable release once it has enough ready Pods: `spec.replicas` or as many as the
 /// largest active group, whichever is lower.
-fn switch(argo: &Releases, service: &ServiceState) -> Next {
+fn decide_switch(argo: &Releases, service: &ServiceState) -> Next {
     let ready = match service.group(&argo.stable.group) {
         // The registry reports a torn-down group's instances as draining until the switch, so use
         // the ready count from Kubernetes.
@@ -212,14 +212,14 @@ fn switch(argo: &Releases, service: &ServiceState) -> Next {
 ///
 /// Argo stays paused until the old release is torn down, which keeps the old Pods available for a
 /// rollback.
-fn finish(argo: &Releases, service: &ServiceState) -> Next {
+fn decide_finish(argo: &Releases, service: &ServiceState) -> Next {
     match service.group(&argo.stable.group) {
         Some(group) if group.state() != GroupState::Retiring => {}
         None if argo.stable.ready > 0 => return Ok(None),
         _ => return Ok(Some(Action::ResumeArgo)),
     }
 
-    if let Some(completed) = service.completed() {
+    if let Some(completed) = service.completed_rollout() {
         if completed.teardown_in.is_some() {
             return Ok(None);
         }

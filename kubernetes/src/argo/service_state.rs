@@ -34,7 +34,7 @@ impl ServiceState {
     }
 
     /// Returns the latest rollout if it completed and its canary still receives all traffic.
-    pub(super) fn completed(&self) -> Option<&Rollout> {
+    pub(super) fn completed_rollout(&self) -> Option<&Rollout> {
         let (rollout, canary) = self.latest_rollout()?;
         (rollout.state() == RolloutState::Completed && self.has_all_traffic(canary))
             .then_some(rollout)

@@ -18,24 +18,24 @@ pub(super) fn bypasses<'a>(
         by_service.entry(&pod.1.service).or_default().push(*pod);
     }
 
-    let has_groups = |pods: &Pods<'_>| {
+    let has_multiple_groups = |pods: &Pods<'_>| {
         let groups: BTreeSet<&str> = pods.iter().map(|(_, pod)| pod.group()).collect();
         groups.len() > 1
     };
-    let mut found = HashMap::new();
-    for pods in by_service.values().filter(|pods| has_groups(pods)) {
+    let mut bypassed_pods = HashMap::new();
+    for pods in by_service.values().filter(|pods| has_multiple_groups(pods)) {
         for service in services {
             let reached: Vec<_> = pods
                 .iter()
                 .copied()
                 .filter(|(_, pod)| service.reaches(pod))
                 .collect();
-            if has_groups(&reached) {
-                found.extend(reached.into_iter().map(|(pod, _)| (pod, service.name())));
+            if has_multiple_groups(&reached) {
+                bypassed_pods.extend(reached.into_iter().map(|(pod, _)| (pod, service.name())));
             }
         }
     }
-    found
+    bypassed_pods
 }
 
 pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a PodRef, Warning)> {

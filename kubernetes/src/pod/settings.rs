@@ -22,7 +22,8 @@ const SERVES_TLS: &str = "trimtab/serves-tls";
 pub(crate) const NAME_RULE: &str =
     "1 to 63 characters from [a-z0-9._-], starting and ending with a letter or digit";
 
-const EFFECT: &str = "The Pod receives traffic only if it was already registered";
+/// Explains the consequence of an invalid setting, at the end of a warning.
+const CONSEQUENCE: &str = "The Pod receives traffic only if it was already registered";
 
 /// A Pod's validated settings.
 #[derive(Debug, Default)]
@@ -38,14 +39,16 @@ pub(super) struct Settings {
 /// A Pod's labels or annotations.
 struct Pairs<'a> {
     pairs: &'a BTreeMap<String, String>,
+    /// Either "label" or "annotation", for use in messages.
     kind: &'static str,
+    /// The Event reason to use for an invalid value.
     reason: &'static str,
 }
 
 impl Settings {
     /// Returns settings containing only the service name, for a Pod whose other settings are
     /// invalid.
-    pub(super) fn unknown(pod: &Pod) -> Option<Self> {
+    pub(super) fn service_only(pod: &Pod) -> Option<Self> {
         let service = pod
             .labels()
             .get(SERVICE)
@@ -77,7 +80,7 @@ impl Settings {
         })?;
 
         let rule = "a number from 1 to 65535 or the name of a container's TCP port";
-        let port = annotations.read(PORT, rule, |value| selected_port(pod, value))?;
+        let port = annotations.read(PORT, rule, |value| resolve_port(pod, value))?;
         let capacity = annotations.read(CAPACITY, "a number from 1 to 10000", |value| {
             let capacity: u32 = value.parse().ok()?;
             (1..=10_000).contains(&capacity).then_some(capacity)
@@ -103,7 +106,7 @@ impl Settings {
         Ok(Self {
             service: service.ok_or_else(|| labels.invalid(SERVICE, "", NAME_RULE))?,
             group: group.unwrap_or_else(|| "main".to_owned()),
-            port: port.map_or_else(|| only_port(pod), Ok)?,
+            port: port.map_or_else(|| infer_port(pod), Ok)?,
             capacity: capacity.unwrap_or(100),
             metadata: metadata
                 .into_iter()
@@ -138,7 +141,7 @@ impl Pairs<'_> {
                 if key == SERVICE {
                     "The Pod is not registered"
                 } else {
-                    EFFECT
+                    CONSEQUENCE
                 }
             ),
         }
@@ -169,7 +172,7 @@ fn prometheus_endpoint(pod: &Pod) -> Option<String> {
     }
 
     let port = match get("port") {
-        Some(port) => format!(":{}", selected_port(pod, port)?),
+        Some(port) => format!(":{}", resolve_port(pod, port)?),
         None => String::new(),
     };
     let endpoint = format!(
@@ -199,7 +202,7 @@ fn probe_paths(pod: &Pod) -> Option<String> {
 }
 
 /// Resolves a port number or name, including named ports on sidecars.
-fn selected_port(pod: &Pod, value: &str) -> Option<u16> {
+fn resolve_port(pod: &Pod, value: &str) -> Option<u16> {
     let containers = pod.spec.containers.iter().chain(&pod.spec.init_containers);
     let mut ports = containers.flat_map(tcp_ports);
     let port = match ports.find(|port| port.name.as_deref() == Some(value)) {
@@ -218,7 +221,7 @@ pub(super) fn port_name(pod: &Pod, number: u16) -> Option<String> {
         .clone()
 }
 
-fn only_port(pod: &Pod) -> Result<u16, Warning> {
+fn infer_port(pod: &Pod) -> Result<u16, Warning> {
     let containers = pod.spec.containers.iter();
     let mut ports: BTreeSet<u16> = containers
         .flat_map(tcp_ports)
@@ -238,7 +241,7 @@ fn only_port(pod: &Pod) -> Result<u16, Warning> {
         reason: "UnknownPort",
         message: format!(
             "Cannot determine which port to register (containers: {containers}, TCP ports: \
-             {count}). Set the {PORT} annotation to a port number or name. {EFFECT}"
+             {count}). Set the {PORT} annotation to a port number or name. {CONSEQUENCE}"
         ),
     })
 }

@@ -29,17 +29,17 @@ impl Stream {
             }),
             now: Instant::now(),
         };
-        assert_eq!(stream.requests(), ["heartbeat"]);
+        assert_eq!(stream.take_due_requests(), ["heartbeat"]);
         assert_eq!(stream.receive(state(true)), Outcome::Active(true));
         stream
     }
 
     fn send(&mut self) -> Vec<Request> {
         self.session
-            .requests(&self.sets, &self.route_cache, self.now)
+            .take_due_requests(&self.sets, &self.route_cache, self.now)
     }
 
-    fn requests(&mut self) -> Vec<String> {
+    fn take_due_requests(&mut self) -> Vec<String> {
         self.send().iter().map(text).collect()
     }
 
@@ -149,7 +149,7 @@ fn standby_only_heartbeats_and_resyncs_on_activation() {
     let mut stream = Stream::active(&["cart"]);
     stream.exchange_after(0);
     stream.now += HEARTBEAT_INTERVAL;
-    assert_eq!(stream.requests(), ["heartbeat"]);
+    assert_eq!(stream.take_due_requests(), ["heartbeat"]);
     assert_eq!(stream.receive(state(false)), Outcome::Active(false));
     assert_eq!(stream.exchange_after(1), ["heartbeat"]);
     assert_eq!(stream.exchange_after(0), ["cart", "[cart]"]);
@@ -159,13 +159,13 @@ fn standby_only_heartbeats_and_resyncs_on_activation() {
 fn in_flight_limit_does_not_block_heartbeats() {
     let names = Vec::from_iter((10..20).map(|number| number.to_string()));
     let mut stream = Stream::active(&Vec::from_iter(names.iter().map(String::as_str)));
-    assert_eq!(stream.requests(), names[..IN_FLIGHT_MAX]);
+    assert_eq!(stream.take_due_requests(), names[..IN_FLIGHT_MAX]);
     stream.now += HEARTBEAT_INTERVAL;
-    assert_eq!(stream.requests(), ["heartbeat"]);
+    assert_eq!(stream.take_due_requests(), ["heartbeat"]);
     stream.change("10", &[("b", Ready)]);
     stream.receive(result("10", &[]));
     stream.receive(result("11", &[]));
-    assert_eq!(stream.requests(), ["18"]);
+    assert_eq!(stream.take_due_requests(), ["18"]);
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn rejected_set_is_retried_with_the_cached_route() {
     let mut stream = Stream::active(&["catalog"]);
     stream.receive(Response::Known(known_service(1, 7)));
     stream.receive(Response::Known(known_service(CLUSTER, 3)));
-    assert_eq!(stream.requests(), ["catalog known", "[catalog]"]);
+    assert_eq!(stream.take_due_requests(), ["catalog known", "[catalog]"]);
     stream.receive(result("catalog", &["a"]));
     stream.receive(state(true));
     assert_eq!(stream.exchange_after(4), ["heartbeat"]);

@@ -27,6 +27,8 @@ const GRPC_UNKNOWN: u16 = 2;
 
 /// A gRPC status, an HTTP status, or the reason a request got neither. Limited to about 60 distinct
 /// values.
+///
+/// Numbers 0 to 16 are gRPC codes, 300 to 599 are HTTP codes, and 600 to 606 are defined below.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Status(u16);
 

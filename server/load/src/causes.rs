@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use trimtab_registry::history::{ChangeKind, RouteChange};
 use trimtab_registry::name::ServiceName;
-use trimtab_registry::route::shares;
+use trimtab_registry::route::format_weights;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Reason;
 use trimtab_registry::timestamp::Timestamp;
 
 /// How long before an alarm fired a change still counts as recent.
-const RECENT: Duration = Duration::from_secs(600);
+const RECENT_CHANGE_WINDOW: Duration = Duration::from_secs(600);
 
 /// Maximum ratio of a service's errors to its failed requests to a dependency. Above this, the
 /// dependency accounts for too few of the errors to be their cause.
@@ -68,7 +68,7 @@ pub struct RecentChange {
 
 impl FailedRequests {
     /// Records failed requests from `caller` to `service`.
-    pub fn add(&mut self, caller: ServiceName, service: ServiceName, errors: u64) {
+    pub fn record(&mut self, caller: ServiceName, service: ServiceName, errors: u64) {
         if errors > 0 && caller != service {
             let sum = self
                 .0
@@ -172,7 +172,7 @@ impl RecentChange {
             .chain(service.last_weight_change())
             .max_by_key(|change| change.revision)?;
 
-        let is_recent = change.at.saturating_add(RECENT) >= since;
+        let is_recent = change.at.saturating_add(RECENT_CHANGE_WINDOW) >= since;
         is_recent.then(|| Self {
             change: Arc::clone(change),
             age: now.saturating_duration_since(change.at),
@@ -194,7 +194,7 @@ impl fmt::Display for RecentChange {
         };
         let description = match &change.subject {
             Some(group) => format!("rolled out new {group} instances"),
-            None => format!("changed to {}", shares(&change.after.weights)),
+            None => format!("changed to {}", format_weights(&change.after.weights)),
         };
         write!(
             f,

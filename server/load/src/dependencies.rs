@@ -42,6 +42,7 @@ pub struct Requests {
     pub requests: u64,
     /// Number of failed requests.
     pub errors: u64,
+    /// Number of requests whose latency is included in `latency_micros`.
     timed_requests: u64,
     latency_micros: u64,
 }
@@ -50,13 +51,14 @@ pub struct Requests {
 #[derive(Debug, Default)]
 pub struct Dependencies {
     entries: HashMap<(Source, ServiceName), Entry>,
+    /// Monotonic time at which expired entries were last removed.
     swept_at: Duration,
 }
 
 #[derive(Debug, Default)]
 struct Entry {
     total: Requests,
-    /// Recent reports and their arrival times, oldest first.
+    /// Recent reports and their monotonic arrival times, oldest first.
     window: VecDeque<(Duration, Requests)>,
 }
 
@@ -148,7 +150,7 @@ impl Dependencies {
     /// Records requests reported at `now`, a monotonic time.
     ///
     /// New dependencies are ignored while the table holds [`DEPENDENCIES_MAX`] entries.
-    pub fn add(
+    pub fn record(
         &mut self,
         now: Duration,
         source: &Source,
@@ -169,7 +171,7 @@ impl Dependencies {
         if requests.requests > 0
             && (self.entries.len() < DEPENDENCIES_MAX || self.entries.contains_key(&key))
         {
-            self.entries.entry(key).or_default().add(now, requests);
+            self.entries.entry(key).or_default().record(now, requests);
         }
     }
 
@@ -213,7 +215,7 @@ impl Dependencies {
 }
 
 impl Entry {
-    fn add(&mut self, now: Duration, requests: Requests) {
+    fn record(&mut self, now: Duration, requests: Requests) {
         self.total = self.total.combine(requests, u64::wrapping_add);
         self.window.retain(|(at, _)| *at + LOAD_WINDOW > now);
         match self.window.back_mut() {

@@ -147,15 +147,15 @@ impl Evidence<'_> {
             .long
             .all
             .iter()
-            .map(|window| self.long_requests(scope, window));
-        let now = iter::once(self.recent_requests(scope))
+            .map(|window| self.long_window(scope, window));
+        let current = iter::once(self.recent_window(scope))
             .chain(long)
             .map(|requests| requests.service_rates().all)
             .find(|rate| rate.faults >= FAILURES_MIN);
 
-        now.is_some_and(|now| {
-            now.fraction() > SWITCH_INCREASE_THRESHOLD.above(around.before.fraction())
-                && !now.is_significantly_above(around.after)
+        current.is_some_and(|current| {
+            current.fraction() > SWITCH_INCREASE_THRESHOLD.above(around.before.fraction())
+                && !current.is_significantly_above(around.after)
         })
     }
 
@@ -181,8 +181,8 @@ impl Evidence<'_> {
             .long
             .comparable()
             .iter()
-            .map(|window| self.long_requests(&scope, window));
-        let outliers = iter::once(self.recent_requests(&scope))
+            .map(|window| self.long_window(&scope, window));
+        let outliers = iter::once(self.recent_window(&scope))
             .chain(long)
             .flat_map(|requests| Fault::ALL.map(|fault| requests.outlier_analysis(fault)))
             .flat_map(|outlier_analysis| outlier_analysis.outliers)
@@ -196,16 +196,16 @@ impl Evidence<'_> {
     /// Only the first finding for each subject is kept, so the shortest window wins.
     fn scan_windows(&self, scope: &Scope) -> Vec<Finding> {
         let mut findings = Vec::new();
-        for finding in self.recent_requests(scope).findings() {
+        for finding in self.recent_window(scope).findings() {
             add_if_new(&mut findings, finding);
         }
 
         let service_findings = self.long.all.iter().filter_map(|window| {
-            let finding = self.long_requests(scope, window).service_error_finding()?;
+            let finding = self.long_window(scope, window).service_error_finding()?;
             Some((window, finding))
         });
         let release_findings = self.long.comparable().iter().flat_map(|window| {
-            let findings = self.long_requests(scope, window).comparisons();
+            let findings = self.long_window(scope, window).comparison_findings();
             findings.into_iter().map(move |finding| (window, finding))
         });
         for (window, finding) in release_findings.chain(service_findings) {
@@ -225,7 +225,7 @@ impl Evidence<'_> {
         for firing in self.firing {
             let mut subjects = firing.subjects().into_iter();
             if let Some(finding) =
-                subjects.find_map(|subject| self.unrecovered(scope, subject, firing.age))
+                subjects.find_map(|subject| self.unrecovered_finding(scope, subject, firing.age))
             {
                 add_if_new(&mut findings, finding);
             }
@@ -262,7 +262,12 @@ impl Evidence<'_> {
     /// threshold.
     ///
     /// The alarm also resolves once the longest window has fewer than `FAILURES_MIN` faults.
-    fn unrecovered(&self, scope: &Scope, subject: Subject, age: Duration) -> Option<Finding> {
+    fn unrecovered_finding(
+        &self,
+        scope: &Scope,
+        subject: Subject,
+        age: Duration,
+    ) -> Option<Finding> {
         if subject
             .group()
             .is_some_and(|group| !scope.evaluated.contains(group))
@@ -271,7 +276,7 @@ impl Evidence<'_> {
         }
 
         let window = self.long.all.last()?;
-        let requests = self.long_requests(scope, window);
+        let requests = self.long_window(scope, window);
         let longest = requests.excess(&subject);
         if longest.rate.faults < FAILURES_MIN || longest.threshold.is_none() {
             return None;
@@ -297,7 +302,7 @@ impl Evidence<'_> {
         let (length, excess) = latest
             .filter(|(_, excess)| excess.rate.faults > 0)
             .unwrap_or((window.length, longest));
-        Some(requests.unrecovered(subject, excess, &window_suffix(length)))
+        Some(requests.unrecovered_finding(subject, excess, &window_suffix(length)))
     }
 
     /// Returns each window's length and its measurement of `subject`, shortest window first.
@@ -310,16 +315,12 @@ impl Evidence<'_> {
             Subject::Service => &self.long.all,
             _ => self.long.comparable(),
         };
-        iter::once(self.recent_requests(scope))
-            .chain(
-                windows
-                    .iter()
-                    .map(|window| self.long_requests(scope, window)),
-            )
+        iter::once(self.recent_window(scope))
+            .chain(windows.iter().map(|window| self.long_window(scope, window)))
             .map(|requests| (requests.length, requests.excess(subject)))
     }
 
-    fn recent_requests<'a>(&'a self, scope: &'a Scope) -> RequestWindow<'a> {
+    fn recent_window<'a>(&'a self, scope: &'a Scope) -> RequestWindow<'a> {
         RequestWindow {
             view: self.view,
             scope,
@@ -333,14 +334,14 @@ impl Evidence<'_> {
         }
     }
 
-    fn long_requests<'a>(&'a self, scope: &'a Scope, window: &'a Window) -> RequestWindow<'a> {
+    fn long_window<'a>(&'a self, scope: &'a Scope, window: &'a Window) -> RequestWindow<'a> {
         RequestWindow {
             service: &window.load,
             loads: &window.load.groups,
             length: window.length,
             is_long: true,
             is_settled: true,
-            ..self.recent_requests(scope)
+            ..self.recent_window(scope)
         }
     }
 }

@@ -26,11 +26,11 @@ const ROWS_MAX: u32 = 1_000_000;
 #[derive(Debug, Default)]
 pub struct History {
     /// Time of the last poll.
-    polled: Option<Timestamp>,
+    last_poll_at: Option<Timestamp>,
     cursor: Cursor,
     /// Groups in the last poll, interned so that rows can share their names.
     groups: BTreeSet<Arc<Group>>,
-    /// Oldest first.
+    /// Recorded periods, oldest first.
     periods: VecDeque<Period>,
     /// A more detailed history of the last 10 minutes.
     pub recent_history: RecentHistory,
@@ -75,7 +75,7 @@ impl History {
     }
 
     /// Records a poll of all services, taken at `now`.
-    pub fn add(&mut self, now: Timestamp, poll: &Poll) {
+    pub fn record(&mut self, now: Timestamp, poll: &Poll) {
         let services: BTreeSet<&str> = poll.services().collect();
         let period = self
             .cursor
@@ -86,17 +86,17 @@ impl History {
         let mut rows = Vec::new();
         self.recent_history.expire(now);
         for (service, requests) in services.into_iter().zip(&period.services) {
-            let start = self.polled.unwrap_or(now);
-            self.recent_history.add(service, start..now, requests);
+            let start = self.last_poll_at.unwrap_or(now);
+            self.recent_history.record(service, start..now, requests);
 
             let target_groups: BTreeSet<&TargetGroup> = requests
                 .groups
                 .keys()
-                .chain(requests.by_name.keys())
+                .chain(requests.routed_by_name.keys())
                 .chain(requests.scraped.keys())
                 .collect();
             for target in target_groups {
-                let [load, by_name] = [&requests.groups, &requests.by_name]
+                let [load, by_name] = [&requests.groups, &requests.routed_by_name]
                     .map(|loads| loads.get(target).copied().unwrap_or_default());
 
                 let group = Group {
@@ -124,7 +124,7 @@ impl History {
         let retained = now.saturating_sub(RETENTION)..now;
         self.periods.retain(|period| retained.contains(&period.end));
 
-        if let Some(start) = self.polled.replace(now)
+        if let Some(start) = self.last_poll_at.replace(now)
             && start < now
         {
             self.periods.push_back(Period {
@@ -291,7 +291,7 @@ mod tests {
         let mut poll = Poll::default();
         (1..)
             .zip(responses)
-            .for_each(|(replica, response)| poll.add(ReplicaId(replica), response));
+            .for_each(|(replica, response)| poll.record(ReplicaId(replica), response));
         poll
     }
 
@@ -307,7 +307,7 @@ mod tests {
             (response(7, 1, 1_040), response(9, 1, 507)),
         ];
         for (second, (own, other)) in (1..).zip(polls) {
-            history.add(Timestamp::from_secs(second), &poll([own, other]));
+            history.record(Timestamp::from_secs(second), &poll([own, other]));
         }
         let requests = |after| -> Vec<(u32, bool)> {
             let periods = history.for_service("s0", after).periods.into_iter();
@@ -327,11 +327,11 @@ mod tests {
         let mut history = History::default();
         assert_eq!(history.period(), PERIOD_MIN);
         for now in [0, 1].map(Timestamp::from_millis) {
-            history.add(now, &poll([response(7, 5_000, 1)]));
+            history.record(now, &poll([response(7, 5_000, 1)]));
         }
         assert_eq!(history.period(), Duration::from_secs(18));
         for minute in 1..=120 {
-            history.add(
+            history.record(
                 Timestamp::from_secs(minute * 60),
                 &poll([response(7, 1, 1 + minute)]),
             );

@@ -144,7 +144,7 @@ impl Load {
 
     /// Returns the saturating sum of `self` and `other`.
     pub fn merge(mut self, other: Load) -> Load {
-        self.latencies.add(&other.latencies);
+        self.latencies.merge(&other.latencies);
         Load {
             latencies: self.latencies,
             requests: self.requests.saturating_add(other.requests),

@@ -14,26 +14,34 @@ use crate::table::{Method, Sums, Table};
 /// Maximum number of methods tracked per service, not counting "other".
 pub const METHODS_MAX: usize = 20;
 
+/// Maximum number of method names to keep when combining traffic across replicas and over time.
+///
+/// Each replica selects its tracked methods independently and can change them, so there can be
+/// more than [`METHODS_MAX`] names in total.
+pub const COMBINED_METHODS_MAX: usize = 5 * METHODS_MAX;
+
 /// Number of candidates at which the lower-scoring half is evicted.
 const CANDIDATES_MAX: usize = 128;
 
+/// Interval at which all scores are halved, so that they reflect recent traffic.
 const HALF_LIFE: Duration = Duration::from_secs(600);
 
 /// Scores for the tracked methods and for the candidates to replace them.
 #[derive(Debug, Default)]
 pub struct Methods {
-    selected: BTreeMap<Method, u64>,
+    tracked: BTreeMap<Method, u64>,
     candidates: BTreeMap<Method, u64>,
     halved_at: Duration,
 }
 
 impl Methods {
-    /// Updates the scores from a report, and returns whether a tracked method was evicted.
-    pub fn count(&mut self, now: Duration, report: &Table) -> bool {
+    /// Updates the scores from a report received at `now`, a monotonic time. Returns whether a
+    /// tracked method was evicted.
+    pub fn record(&mut self, now: Duration, report: &Table) -> bool {
         if now >= self.halved_at + HALF_LIFE {
             self.halved_at = now;
             for score in self
-                .selected
+                .tracked
                 .values_mut()
                 .chain(self.candidates.values_mut())
             {
@@ -41,26 +49,26 @@ impl Methods {
             }
         }
 
-        let mut has_replaced = false;
+        let mut has_evicted = false;
         for (method, rows) in report.methods().filter(|(method, _)| &***method != OTHER) {
             let served: Sums = rows
                 .iter()
                 .filter(|row| !row.status.is_unknown_method())
                 .sum();
-            match self.selected.get_mut(method) {
+            match self.tracked.get_mut(method) {
                 Some(score) => *score = score.saturating_add(served.requests),
                 None if served.requests > 0 => {
-                    has_replaced |= self.propose(method, served.requests)
+                    has_evicted |= self.score_candidate(method, served.requests)
                 }
                 None => {}
             }
         }
-        has_replaced
+        has_evicted
     }
 
     /// Returns `method` if it's tracked individually, and "other" if not.
-    pub fn name<'a>(&self, method: &'a str) -> &'a str {
-        if self.selected.contains_key(method) {
+    pub fn tracked_name<'a>(&self, method: &'a str) -> &'a str {
+        if self.tracked.contains_key(method) {
             method
         } else {
             OTHER
@@ -68,23 +76,23 @@ impl Methods {
     }
 
     /// Raises an untracked method's score, and returns whether it evicted a tracked method.
-    fn propose(&mut self, method: &Method, requests: u64) -> bool {
+    fn score_candidate(&mut self, method: &Method, requests: u64) -> bool {
         let score = self
             .candidates
             .remove(method)
             .unwrap_or(0)
             .saturating_add(requests);
-        if self.selected.len() < METHODS_MAX {
-            self.selected.insert(method.clone(), score);
+        if self.tracked.len() < METHODS_MAX {
+            self.tracked.insert(method.clone(), score);
             return false;
         }
 
-        let weakest = self.selected.iter().min_by_key(|(_, score)| **score);
+        let weakest = self.tracked.iter().min_by_key(|(_, score)| **score);
         match weakest {
             Some((name, lowest)) if score / 2 > *lowest => {
-                let replaced = name.clone();
-                self.selected.insert(method.clone(), score);
-                self.selected.remove(&replaced);
+                let evicted = name.clone();
+                self.tracked.insert(method.clone(), score);
+                self.tracked.remove(&evicted);
                 true
             }
             _ => {

@@ -119,7 +119,7 @@ impl<'a> OutlierAnalysis<'a> {
                 .map(|instance| &**instance)
                 .collect();
 
-            for candidate in candidates(&rates, group_rate.requests, &instances) {
+            for candidate in find_candidates(&rates, group_rate.requests, &instances) {
                 let is_outlier = group_rate.faults >= FAILURES_MIN
                     && candidate.is_outlier()
                     && !was_solo(&candidate.id);
@@ -208,7 +208,7 @@ fn unattributed_requests(attributed: Rate, requests: u64) -> f64 {
 ///
 /// `requests` is the release's total. Unattributed requests are distributed by capacity across the
 /// instances that are ready or had faults.
-fn candidates(
+fn find_candidates(
     reported: &BTreeMap<InstanceId, Rate>,
     requests: u64,
     instances: &[&Instance],

@@ -69,7 +69,7 @@ struct RowTotals {
 #[derive(Debug, Default)]
 pub struct Period {
     /// Traffic per service, in the order requested. Requests routed by name or rule appear only in
-    /// `by_name`.
+    /// `routed_by_name`.
     pub services: Vec<ServiceLoad>,
     /// Whether requests may be missing because a replica restarted or missed a poll.
     pub is_partial: bool,
@@ -80,7 +80,7 @@ impl Poll {
     ///
     /// Large polls are paginated. A replica counts as unreachable unless the same process served
     /// every page.
-    pub fn add(&mut self, replica: ReplicaId, response: Option<LoadResponse>) {
+    pub fn record(&mut self, replica: ReplicaId, response: Option<LoadResponse>) {
         let process = response.as_ref().map(|response| response.process_id);
         let known = self.replicas.entry(replica).or_insert(process);
         if *known != process {
@@ -137,7 +137,7 @@ impl Poll {
         let mut failed = FailedRequests::default();
         for row in self.dependencies.values().flat_map(HashMap::values) {
             if let (Ok(caller), Ok(service)) = (row.caller_service.parse(), row.service.parse()) {
-                failed.add(caller, service, Requests::from_message(row.recent).errors);
+                failed.record(caller, service, Requests::from_message(row.recent).errors);
             }
         }
         failed
@@ -182,7 +182,7 @@ impl Poll {
             let service = cluster.services.entry(name.to_owned()).or_default();
             for (_, is_by_name, row) in self.rows(name) {
                 let table = Table::from_messages(&row.methods);
-                service.add(row, totals::since(row, None), &table, is_by_name);
+                service.merge_row(row, totals::since(row, None), &table, is_by_name);
             }
         }
         cluster
@@ -254,7 +254,7 @@ impl Cursor {
         }
 
         ServiceLoad {
-            by_name: by_name.groups,
+            routed_by_name: by_name.groups,
             ..by_weight
         }
     }
@@ -305,7 +305,7 @@ fn add_delta(
     }
 
     let load = totals::since(row, earlier.map(|earlier| &earlier.requests));
-    sum.add(row, load, &table, false);
+    sum.merge_row(row, load, &table, false);
     if samples.rows().len() > 0
         && let Ok(target) = parse_target_group(&row.group)
     {

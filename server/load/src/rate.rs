@@ -308,7 +308,7 @@ mod tests {
         let with_latencies = |requests: &[(u64, u64)]| {
             let mut latencies = Latencies::default();
             for (count, millis) in requests {
-                (0..*count).for_each(|_| latencies.count(Duration::from_millis(*millis)));
+                (0..*count).for_each(|_| latencies.record(Duration::from_millis(*millis)));
             }
             Load {
                 latencies,

@@ -53,7 +53,7 @@ struct Switch {
     at: Timestamp,
     group: GroupName,
     before: Option<BeforeSwitch>,
-    /// `None` if this replica missed the first requests after the switch.
+    /// Error rates around the switch, or `None` if this replica missed the first requests after it.
     around: Option<AroundSwitch>,
 }
 
@@ -97,6 +97,7 @@ pub(crate) struct BeforeSwitch {
     pub(crate) rate: f64,
 }
 
+/// A service's traffic over consecutive polls, normally spanning up to [`SLICE`].
 #[derive(Debug, Default)]
 struct Slice {
     time: Range<Timestamp>,
@@ -116,14 +117,14 @@ struct InstanceRequests {
 
 impl RecentHistory {
     /// Records a service's traffic during `period`.
-    pub fn add(&mut self, service: &str, period: Range<Timestamp>, load: &ServiceLoad) {
+    pub fn record(&mut self, service: &str, period: Range<Timestamp>, load: &ServiceLoad) {
         if let Some(switch) = self.switches.get_mut(service) {
             switch.add(period.end, load);
         }
 
         let slices = self.slices.entry(service.to_owned()).or_default();
         let solo = self.solo.entry(service.to_owned()).or_default();
-        solo.add(period.end, load, |group, id| {
+        solo.record(period.end, load, |group, id| {
             let mut instances = slices.iter().flat_map(|slice| slice.instances.keys());
             instances.any(|(other_group, other)| other_group == group && other != id)
         });
@@ -206,8 +207,9 @@ impl RecentHistory {
             .filter(|switch| change.is_some_and(|change| change.revision == switch.revision));
         let solo = self.solo.get(name).map(|solo| solo.ages(now));
         LongWindows {
-            all: windows(slices, slices.len(), now),
-            since_change: (comparable < slices.len()).then(|| windows(slices, comparable, now)),
+            all: build_windows(slices, slices.len(), now),
+            since_change: (comparable < slices.len())
+                .then(|| build_windows(slices, comparable, now)),
             before_switch: switch.and_then(|switch| switch.before.clone()),
             around_switch: switch.and_then(|switch| switch.around),
             solo: solo.unwrap_or_default(),
@@ -239,7 +241,7 @@ fn has_custom_thresholds(registry: &Registry, switch: &RouteChange) -> bool {
 }
 
 /// Builds a window of each length from at most the newest `count` slices.
-fn windows(slices: &VecDeque<Slice>, count: usize, now: Timestamp) -> Vec<Window> {
+fn build_windows(slices: &VecDeque<Slice>, count: usize, now: Timestamp) -> Vec<Window> {
     let mut windows = Vec::new();
     let mut groups = BTreeMap::<TargetGroup, Load>::new();
     let mut summed = 0;
@@ -267,8 +269,8 @@ fn windows(slices: &VecDeque<Slice>, count: usize, now: Timestamp) -> Vec<Window
         windows.push(Window {
             length: now.saturating_duration_since(oldest.time.start),
             load: ServiceLoad {
-                instances: instances(within, &groups),
-                earlier: earlier.map(|(_, load)| Rate::from_requests(load)).sum(),
+                instances: sum_by_instance(within, &groups),
+                prior_error_rate: earlier.map(|(_, load)| Rate::from_requests(load)).sum(),
                 groups: groups.clone(),
                 ..ServiceLoad::default()
             },
@@ -281,7 +283,7 @@ fn windows(slices: &VecDeque<Slice>, count: usize, now: Timestamp) -> Vec<Window
 ///
 /// This is the expensive part of building a window, so it's skipped unless some group has enough
 /// faults for an alarm.
-fn instances<'a>(
+fn sum_by_instance<'a>(
     slices: impl Iterator<Item = &'a Slice>,
     groups: &BTreeMap<TargetGroup, Load>,
 ) -> BTreeMap<GroupName, BTreeMap<InstanceId, Load>> {
@@ -366,15 +368,16 @@ impl Switch {
 // === impl BeforeSwitch ===
 
 impl BeforeSwitch {
-    /// Sums the pre-switch traffic to the old releases, or to the new release if `is_accepted`.
-    fn new(slices: &VecDeque<Slice>, switch: &RouteChange, is_accepted: bool) -> Option<Self> {
+    /// Sums the pre-switch traffic to the old releases, or to the new release if `use_new_release`
+    /// is set.
+    fn new(slices: &VecDeque<Slice>, switch: &RouteChange, use_new_release: bool) -> Option<Self> {
         let new = switch.after.weights.only()?;
         let compared = switch
             .before
             .as_ref()?
             .weights
             .iter()
-            .filter(|(group, _)| (*group == new) == is_accepted);
+            .filter(|(group, _)| (*group == new) == use_new_release);
         let (group, _) = compared.max_by_key(|(_, weight)| *weight)?;
 
         let before = slices.iter().filter(|slice| slice.time.end <= switch.at);
@@ -384,7 +387,8 @@ impl BeforeSwitch {
         let loads = before.flat_map(|slice| &slice.groups);
         let requests: f64 = loads.clone().map(|(_, load)| load.requests as f64).sum();
 
-        let baseline = loads.filter(|(target, _)| (target.as_ref() == Some(new)) == is_accepted);
+        let baseline =
+            loads.filter(|(target, _)| (target.as_ref() == Some(new)) == use_new_release);
         Some(Self {
             group: group.clone(),
             load: baseline.map(|(_, load)| load).sum(),

@@ -123,7 +123,7 @@ impl Samples {
 // === impl SampleTotals ===
 
 impl SampleTotals {
-    /// Adds the samples from a report received at `now`.
+    /// Adds the samples from a report received at `now`, a monotonic time.
     pub fn add(&mut self, now: Duration, report: &Samples) {
         for (sample_key, responses) in report.rows() {
             let mut sample_key = sample_key.clone();

@@ -152,8 +152,8 @@ impl Scrape {
         self
     }
 
-    /// Returns the request table, merging into "other" any route that overflowed in the other
-    /// scrape.
+    /// Returns this scrape's request table in a form that is comparable with `other`. If `other`
+    /// reached the route limit, the routes that it lacks are merged into the catch-all route.
     fn requests_known_to(&self, other: &Scrape) -> Table {
         self.requests.renamed(|route| {
             if other.has_overflow && other.requests.rows_for(route).is_empty() {

@@ -26,19 +26,21 @@ pub struct ClusterLoad {
 /// Traffic to one service.
 #[derive(Clone, Debug, Default)]
 pub struct ServiceLoad {
-    /// Traffic per group. Includes `by_name`, except in a period between two polls.
+    /// Traffic per group. In a [`ClusterLoad`], this covers all requests. In a
+    /// [`Period`](crate::poll::Period), it only covers those routed by weight.
     pub groups: BTreeMap<TargetGroup, Load>,
-    /// Traffic routed by group name or by rule.
-    pub by_name: BTreeMap<TargetGroup, Load>,
+    /// Traffic per group that was routed by group name or by rule, rather than by weight.
+    pub routed_by_name: BTreeMap<TargetGroup, Load>,
     /// The traffic in `groups` by method and status, from callers that report this breakdown.
-    pub tables: BTreeMap<TargetGroup, Table>,
+    pub method_tables: BTreeMap<TargetGroup, Table>,
     /// Response samples per group. Only collected during rollouts.
     pub samples: BTreeMap<TargetGroup, Samples>,
     /// Traffic per instance. Some callers omit successful requests.
     pub instances: BTreeMap<GroupName, BTreeMap<InstanceId, Load>>,
-    /// The service's error rate in the minutes before the window.
-    pub earlier: Rate,
-    /// Traffic from each caller identity that reported faults. Empty without TLS.
+    /// The service's error rate in the minutes before this traffic was measured.
+    pub prior_error_rate: Rate,
+    /// Traffic from each caller identity that reported faults. Identities come from client
+    /// certificates, so this is empty without TLS.
     pub identities: BTreeMap<String, BTreeMap<TargetGroup, Load>>,
     /// Outgoing requests by group and dependency. Only collected during rollouts.
     pub outgoing: BTreeMap<(GroupName, ServiceName), Requests>,
@@ -48,11 +50,11 @@ pub struct ServiceLoad {
 
 static NO_LOAD: ServiceLoad = ServiceLoad {
     groups: BTreeMap::new(),
-    by_name: BTreeMap::new(),
-    tables: BTreeMap::new(),
+    routed_by_name: BTreeMap::new(),
+    method_tables: BTreeMap::new(),
     samples: BTreeMap::new(),
     instances: BTreeMap::new(),
-    earlier: Rate {
+    prior_error_rate: Rate {
         requests: 0,
         faults: 0,
     },
@@ -74,20 +76,21 @@ impl ClusterLoad {
 }
 
 impl ServiceLoad {
-    /// Adds one row of a replica's totals, ignoring rows with invalid names.
-    pub(crate) fn add(
+    /// Merges the traffic from one row of a replica's totals. `row` says which group, instance or
+    /// identity `load` and `table` belong to, and is ignored if its names are invalid.
+    pub(crate) fn merge_row(
         &mut self,
-        message: &LoadTotals,
+        row: &LoadTotals,
         load: Load,
         table: &Table,
         is_by_name: bool,
     ) {
-        let Ok(target) = parse_target_group(&message.group) else {
+        let Ok(target) = parse_target_group(&row.group) else {
             return;
         };
 
-        if !message.instance_id.is_empty() {
-            if let (Some(group), Ok(id)) = (target, InstanceId::parse(&message.instance_id))
+        if !row.instance_id.is_empty() {
+            if let (Some(group), Ok(id)) = (target, InstanceId::parse(&row.instance_id))
                 && load.requests > 0
             {
                 let sum = self
@@ -101,23 +104,26 @@ impl ServiceLoad {
             return;
         }
 
-        let groups = if message.is_scraped {
+        let groups = if row.is_scraped {
             &mut self.scraped
-        } else if message.identity.is_empty() {
-            self.earlier = self.earlier.merge(Rate {
-                requests: message.earlier_requests,
-                faults: message.earlier_errors,
+        } else if row.identity.is_empty() {
+            self.prior_error_rate = self.prior_error_rate.merge(Rate {
+                requests: row.earlier_requests,
+                faults: row.earlier_errors,
             });
             if is_by_name {
-                let sum = self.by_name.entry(target.clone()).or_default();
+                let sum = self.routed_by_name.entry(target.clone()).or_default();
                 *sum = sum.merge(load);
             }
             if table.methods().len() > 0 {
-                self.tables.entry(target.clone()).or_default().merge(table);
+                self.method_tables
+                    .entry(target.clone())
+                    .or_default()
+                    .merge(table);
             }
             &mut self.groups
         } else if load.requests > 0 || load.unreachable > 0 {
-            self.identities.entry(message.identity.clone()).or_default()
+            self.identities.entry(row.identity.clone()).or_default()
         } else {
             return;
         };
@@ -143,10 +149,14 @@ impl ServiceLoad {
     }
 
     /// Applies `count` to the part of a group's traffic that was routed by weight.
-    pub fn by_weight(&self, target: &TargetGroup, count: impl Fn(&Load) -> u64) -> u64 {
-        let [all, by_name] =
-            [&self.groups, &self.by_name].map(|loads| loads.get(target).map_or(0, &count));
-        all.saturating_sub(by_name)
+    pub fn count_routed_by_weight(
+        &self,
+        target: &TargetGroup,
+        count: impl Fn(&Load) -> u64,
+    ) -> u64 {
+        let [all, routed_by_name] =
+            [&self.groups, &self.routed_by_name].map(|loads| loads.get(target).map_or(0, &count));
+        all.saturating_sub(routed_by_name)
     }
 
     /// Runs `check` on each caller identity's traffic, and notes the reporter in each finding's
@@ -155,29 +165,29 @@ impl ServiceLoad {
     /// If several identities produce findings, the one with the most faults wins. If none does,
     /// `check` runs on the combined traffic. Checking identities separately keeps one caller's
     /// false reports from altering a finding attributed to another.
-    pub fn findings<T>(
+    pub fn check_per_identity<T>(
         &self,
         fault: Fault,
         check: impl Fn(&BTreeMap<TargetGroup, Load>) -> Vec<T>,
         details: impl Fn(&mut T) -> &mut Vec<String>,
     ) -> Vec<T> {
-        let faults = |loads: &BTreeMap<TargetGroup, Load>| {
+        let count_faults = |loads: &BTreeMap<TargetGroup, Load>| {
             let faults = loads.values().map(|load| fault.rate(load).faults);
             faults.fold(0, u64::saturating_add)
         };
         let total = self
             .identities
             .values()
-            .map(faults)
+            .map(count_faults)
             .fold(0, u64::saturating_add);
 
         let reporter = self
             .identities
             .iter()
-            .map(|(identity, loads)| (identity, faults(loads), check(loads)))
+            .map(|(identity, loads)| (identity, count_faults(loads), check(loads)))
             .filter(|(_, _, findings)| !findings.is_empty())
             .max_by_key(|(_, faults, _)| *faults);
-        let (mut findings, source) = match reporter {
+        let (mut findings, attribution) = match reporter {
             Some((identity, faults, findings)) => (
                 findings,
                 format!(
@@ -185,7 +195,8 @@ impl ServiceLoad {
                     fault.noun()
                 ),
             ),
-            // There is no reporter to name. This is always the case without TLS.
+            // No identity reported a fault, so there is no reporter to name. This is always the
+            // case without TLS.
             None if total == 0 => return check(&self.groups),
             None => (
                 check(&self.groups),
@@ -194,7 +205,7 @@ impl ServiceLoad {
         };
 
         for finding in &mut findings {
-            details(finding).push(source.clone());
+            details(finding).push(attribution.clone());
         }
         findings
     }

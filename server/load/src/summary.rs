@@ -14,6 +14,7 @@ pub struct Summary {
     pub failures: Rate,
     /// Number of client errors and redirects.
     pub client_faults: u64,
+    /// Number of requests whose latency is included in `latency_seconds`.
     timed_requests: f64,
     latency_seconds: f64,
 }

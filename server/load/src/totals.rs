@@ -32,14 +32,15 @@ const SUMS_PER_REPORT_MAX: Sums = Sums {
 /// Row count above which new rows only record their status class, to bound the table's size.
 const EXACT_ROWS_MAX: usize = 1_000;
 
-/// Interval between marks. A series' earlier error rate is measured from the older of its two
+/// Interval between [`Mark`]s. A series' prior error rate is measured from the older of its two
 /// marks.
 const MARK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Minimum interval between checkpoints, and therefore the resolution of the recent window.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Cumulative counters for one group, instance or identity.
+/// Cumulative counters for one group, instance or identity. All times are monotonic, and must be
+/// measured from the same origin.
 #[derive(Debug, Default)]
 pub struct Series {
     totals: RequestTotals,
@@ -51,8 +52,8 @@ pub struct Series {
     checkpoints: VecDeque<Checkpoint>,
     /// Two earlier snapshots of the totals, oldest first.
     marks: [Mark; 2],
-    last_request: Option<Duration>,
-    last_fault: Option<Duration>,
+    last_request_at: Option<Duration>,
+    last_fault_at: Option<Duration>,
 }
 
 /// The reports received during one [`CHECKPOINT_INTERVAL`].
@@ -66,6 +67,7 @@ struct Checkpoint {
     table: Table,
 }
 
+/// A snapshot of a series' request and error totals.
 #[derive(Clone, Copy, Debug, Default)]
 struct Mark {
     at: Duration,
@@ -77,9 +79,9 @@ impl Series {
     /// Adds a report received at `now`.
     pub fn add(&mut self, now: Duration, load: &Load) {
         let requested_at = load.last_request_age.map(|age| now.saturating_sub(age));
-        self.last_request = self.last_request.max(requested_at);
+        self.last_request_at = self.last_request_at.max(requested_at);
         if load.faults() > 0 {
-            self.last_fault = Some(now);
+            self.last_fault_at = Some(now);
         }
 
         if now >= self.marks[1].at + MARK_INTERVAL {
@@ -111,7 +113,7 @@ impl Series {
     pub fn add_table(&mut self, report: &Table, methods: &Methods) {
         let mut size: usize = self.table.methods().map(|(_, rows)| rows.len()).sum();
         for (method, rows) in report.methods() {
-            let method = methods.name(method);
+            let method = methods.tracked_name(method);
             for mut row in rows.iter().copied() {
                 row.sums = row.sums.combine(SUMS_PER_REPORT_MAX, u64::min);
                 let is_known = self
@@ -141,7 +143,7 @@ impl Series {
             .iter_mut()
             .map(|checkpoint| &mut checkpoint.table);
         for table in recent.chain([&mut self.table]) {
-            table.retain(|method, _| methods.name(method) == method);
+            table.retain(|method, _| methods.tracked_name(method) == method);
         }
     }
 
@@ -180,7 +182,7 @@ impl Series {
 
     /// Returns whether an unsuccessful request was reported in the last five minutes.
     pub fn has_recent_fault(&self, now: Duration) -> bool {
-        self.last_fault
+        self.last_fault_at
             .is_some_and(|at| now.saturating_sub(at) < MARK_INTERVAL)
     }
 
@@ -207,7 +209,7 @@ impl Series {
             totals: Some(self.totals.clone()),
             before_window: Some(before.clone()),
             last_request_age: self
-                .last_request
+                .last_request_at
                 .and_then(|at| now.saturating_sub(at).try_into().ok()),
             ..LoadTotals::default()
         }

@@ -241,7 +241,7 @@ fn only_root_or_unlabeled_requests_can_be_attributed_to_probes() {
         assert_eq!(
             [
                 probes::may_be_mostly_probes(&requests, 60.0),
-                probes::unexplained(&requests, 60.0) == 0.0
+                probes::non_probe_requests(&requests, 60.0) == 0.0
             ],
             [is_explained; 2],
             "{route}"

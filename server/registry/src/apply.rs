@@ -53,7 +53,7 @@ impl Registry {
                 outcome,
                 mut events,
             }) => {
-                events.extend(self.route_changes(&events));
+                events.extend(self.route_change_events(&events));
                 self.reconcile_rollouts(at, &events);
                 self.update_canaries(at, command, &outcome, &mut events);
                 self.hash_outcome(command, &outcome, &events);
@@ -68,7 +68,7 @@ impl Registry {
             },
         };
 
-        self.limit_history(command);
+        self.trim_history(command);
         applied
     }
 
@@ -80,7 +80,7 @@ impl Registry {
     }
 
     /// Returns an event for each history entry that the last command added to a changed service.
-    fn route_changes(&self, events: &[Event]) -> Vec<Event> {
+    fn route_change_events(&self, events: &[Event]) -> Vec<Event> {
         let changed = events.iter().filter_map(|event| match event {
             Event::ServiceChanged(name) | Event::ServiceEnded(name, _) => self.service(name),
             _ => None,
@@ -122,7 +122,7 @@ impl Registry {
     }
 
     /// Trims the affected services' history to their share of the registry-wide limit.
-    fn limit_history(&mut self, command: &Command) {
+    fn trim_history(&mut self, command: &Command) {
         let keep = HISTORY_TOTAL_MAX / self.services.len().max(1);
         if keep >= HISTORY_MAX {
             return;
@@ -148,7 +148,7 @@ impl Registry {
 
         for name in services {
             if let Some(service) = self.service_mut(name) {
-                service.limit_history(keep);
+                service.trim_history(keep);
             }
         }
     }

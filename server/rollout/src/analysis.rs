@@ -33,8 +33,9 @@ use crate::health::{self, Health, HealthSettings};
 use crate::interval::{Interval, groups};
 use crate::messages::MessageFormatter;
 use crate::metrics::Metrics;
+use crate::metrics::bypass::Bypass;
 use crate::moves::Findings;
-use crate::queries::Windows;
+use crate::queries::QueryWindows;
 use crate::reason::{Clause, Reason};
 use crate::sides::{Side, Sides};
 use crate::signals::options::{settings_for, signals_for};
@@ -49,25 +50,27 @@ const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(6);
 /// Requests per instance after which caches are assumed to be warm.
 const WARMUP_REQUESTS: u64 = 300;
 
+/// The state of one service's canary analysis.
 #[derive(Debug)]
 pub(crate) struct Analysis {
     signals: Vec<SignalState>,
     shared: SharedState,
     health: Health,
     pub(crate) metrics: Metrics,
-    pub(crate) windows: Windows,
+    pub(crate) windows: QueryWindows,
     compression: Compression,
     /// Mean number of in-flight requests in the last interval.
     in_flight: Option<Sides<f64>>,
     /// The last interval's traffic, if it came from instance metrics.
     pub(crate) scraped: Vec<(ServiceName, GroupName, Load)>,
     /// The group receiving traffic that bypasses the weights, and a message describing it.
-    bypass: Option<(String, String)>,
+    bypass: Option<Bypass>,
     /// Consecutive intervals in which the canary couldn't accept traffic.
     gone_intervals: u32,
     /// When the canary was last seen with no ready instances.
     unready_at: Option<Timestamp>,
-    /// The last interval's findings, or `None` until this leader has analyzed one in this step.
+    /// The last interval's findings, or `None` until this leader has analyzed an interval of the
+    /// current step.
     pub(crate) findings: Option<Findings>,
     /// The largest e-value among the count signals.
     pub(crate) evidence: f64,
@@ -85,7 +88,7 @@ struct SignalState {
     is_ignored: bool,
     /// Findings from the last interval that this leader analyzed.
     findings: Option<Vec<Finding>>,
-    /// `None` for the `service` signal, which [`Health`] evaluates.
+    /// The signal's evaluator, or `None` for the `service` signal, which [`Health`] evaluates.
     comparison: Option<Box<dyn Comparison>>,
 }
 
@@ -121,8 +124,9 @@ struct DurableState {
 pub(crate) struct Snapshot<'a> {
     pub(crate) registry: &'a Registry,
     pub(crate) rollout: &'a Rollout,
-    /// `None` before the first step.
+    /// The current step, or `None` before the first step.
     pub(crate) step: Option<Step>,
+    /// Intervals elapsed in this step, including idle ones.
     pub(crate) elapsed: u32,
     pub(crate) now: Timestamp,
 }
@@ -162,7 +166,7 @@ impl Analysis {
             shared,
             health: Health::new(health, before, plan, settings),
             metrics: Metrics::default(),
-            windows: Windows::default(),
+            windows: QueryWindows::default(),
             compression: Compression::default(),
             in_flight: None,
             scraped: Vec::new(),
@@ -187,14 +191,14 @@ impl Analysis {
             health: Some(self.health.state.clone()),
             ..self.shared.clone()
         };
-        let (bypassed_group, bypass) = self.bypass.clone().unwrap_or_default();
+        let bypass = self.bypass.clone().unwrap_or_default();
         ServiceCheckpoint {
             signals: states.collect(),
             shared: shared.encode_to_vec().into(),
             analysis: Some(self.verdict.clone()),
             bake: self.bake.clone(),
-            bypassed_group,
-            bypass,
+            bypassed_group: bypass.group,
+            bypass: bypass.message,
         }
     }
 
@@ -209,9 +213,10 @@ impl Analysis {
         self.health.start_step(is_step_back);
         self.metrics.start_step();
         if step.phase >= Phase::Bake {
-            // From the bake onward, each step restarts the query windows. Earlier steps let them
-            // run on, since they may be shorter than a window and only check that the queries work.
-            self.windows = Windows::default();
+            // Steps before the bake may be shorter than a query window, and only check that the
+            // queries work, so their windows carry over. From the bake onward, each step starts new
+            // windows.
+            self.windows = QueryWindows::default();
         }
 
         self.shared.clock.counted = 0;
@@ -249,7 +254,7 @@ impl Analysis {
     }
 
     /// Records an interval and evaluates every signal.
-    pub(crate) fn add(&mut self, snapshot: &Snapshot<'_>, canary: &Canary, load: &ServiceLoad) {
+    pub(crate) fn record(&mut self, snapshot: &Snapshot<'_>, canary: &Canary, load: &ServiceLoad) {
         let service = snapshot.registry.service(&canary.service);
         let instances: Sides<Vec<&Instance>> = groups(canary).map(|groups| {
             service
@@ -277,31 +282,32 @@ impl Analysis {
             let state_before = self.durable_state();
 
             let mut interval = Interval::new(load, canary);
-            interval.newly_compressed = self.compression.add(&interval.sides);
+            interval.newly_compressed = self.compression.record(&interval.sides);
             interval.query_results = std::mem::take(&mut self.windows.query_results);
             let has_started = snapshot.elapsed > 0;
             let seconds = step::interval(plan).as_secs_f64();
-            let time = (has_started, seconds);
-            self.metrics.fill(&mut interval, load, canary, &step, time);
-            self.count_opened(&mut interval, plan);
+            self.metrics
+                .end_interval(&mut interval, load, canary, &step, has_started, seconds);
+            self.record_in_flight_change(&mut interval, plan);
 
             self.scraped = interval.scraped(canary);
             self.bypass = if plan.allow_bypass {
                 None
             } else {
-                self.metrics.bypass(canary)
+                self.metrics.detect_bypass(canary)
             };
 
-            let context = self.count(snapshot, (canary, step), &mut interval, instances, ready);
-            self.health.add(&context, &interval);
-            self.compare(&context, &interval, &mut findings);
+            let context =
+                self.prepare_context(snapshot, canary, step, &mut interval, instances, ready);
+            self.health.record(&context, &interval);
+            self.update_verdict(&context, &interval, &mut findings);
             self.needs_checkpoint |= self.durable_state() != state_before;
         }
         self.findings = Some(findings);
     }
 
     /// Computes each release's change in in-flight requests since the previous interval.
-    fn count_opened(&mut self, interval: &mut Interval, plan: &Plan) {
+    fn record_in_flight_change(&mut self, interval: &mut Interval, plan: &Plan) {
         let open = interval.sides.as_ref().map(|sample| {
             sample
                 .load
@@ -353,17 +359,18 @@ impl Analysis {
 
     /// Updates the clock and request counts, strips cold-start errors from `interval`, and builds
     /// the context for the signals.
-    fn count<'a>(
+    fn prepare_context<'a>(
         &mut self,
         snapshot: &Snapshot<'a>,
-        (canary, step): (&'a Canary, Step),
+        canary: &'a Canary,
+        step: Step,
         interval: &mut Interval,
         instances: Sides<Vec<&'a Instance>>,
         ready: Sides<Vec<&'a Instance>>,
     ) -> Context<'a> {
         let rollout = snapshot.rollout;
         let plan = &snapshot.rollout.plan;
-        let is_connecting = self.is_connecting(snapshot, canary, ready.canary.is_empty());
+        let is_connecting = self.update_connecting(snapshot, canary, ready.canary.is_empty());
         let metrics = self.metrics.releases(&step);
         let shared = &mut self.shared;
         let verdict = &mut self.verdict;
@@ -434,7 +441,7 @@ impl Analysis {
 
     /// Returns whether callers may still be connecting after the first step, a restart or an
     /// undrain.
-    fn is_connecting(
+    fn update_connecting(
         &mut self,
         snapshot: &Snapshot<'_>,
         canary: &Canary,
@@ -494,7 +501,12 @@ impl Analysis {
     }
 
     /// Evaluates the signals and records the results in the verdict and in `findings`.
-    fn compare(&mut self, context: &Context<'_>, interval: &Interval, findings: &mut Findings) {
+    fn update_verdict(
+        &mut self,
+        context: &Context<'_>,
+        interval: &Interval,
+        findings: &mut Findings,
+    ) {
         let results = self.assess_signals(context, interval);
         let formatter = MessageFormatter::new(&context.rollout.plan, context.canary);
         let service = || context.canary.service.clone();
@@ -581,11 +593,11 @@ impl SignalState {
         earlier: Option<&SignalResult>,
     ) -> Assessment {
         let mut assessment = match &mut self.comparison {
-            Some(comparison) => comparison.add(context, interval),
+            Some(comparison) => comparison.record(context, interval),
             None => health.assess(context),
         };
         if self.signal.uses_served_requests(interval.origin) {
-            assessment.add(Finding::FromInstanceMetrics);
+            assessment.add_finding(Finding::FromInstanceMetrics);
         }
 
         let is_count = matches!(

@@ -124,7 +124,7 @@ impl Analyzer {
     /// Analyzes an interval ending at `now`.
     ///
     /// `loads` holds each service's traffic, in the same order as the rollout's canaries.
-    pub fn add(
+    pub fn record(
         &mut self,
         registry: &Registry,
         rollout: &Rollout,
@@ -146,7 +146,7 @@ impl Analyzer {
         };
         for ((service, canary), load) in self.services.iter_mut().zip(&rollout.canaries).zip(loads)
         {
-            service.add(&snapshot, canary, load);
+            service.record(&snapshot, canary, load);
         }
 
         let evidence = self
@@ -198,7 +198,7 @@ impl Analyzer {
         let services = self.services.iter_mut().zip(&rollout.canaries);
         for (index, (analysis, canary)) in services.enumerate() {
             if let Some(service) = registry.service(&canary.service) {
-                targets.extend(analysis.metrics.targets(service, rollout, index));
+                targets.extend(analysis.metrics.select_targets(service, rollout, index));
             }
         }
         targets
@@ -239,11 +239,12 @@ impl Analyzer {
             for name in &rollout.plan.queries {
                 let releases = (&canary.service, Sides::new(&canary.group, control));
                 let query = (name.as_str(), queries.get(name));
-                targets.extend(
-                    analysis
-                        .windows
-                        .due(query, releases, (rollout.id, index), now),
-                );
+                targets.extend(analysis.windows.take_due(
+                    query,
+                    releases,
+                    (rollout.id, index),
+                    now,
+                ));
             }
         }
         targets
@@ -258,7 +259,7 @@ impl Analyzer {
         result: Result<[Option<f64>; 2], String>,
     ) {
         if let Some(service) = self.services.get_mut(target.service) {
-            service.windows.add(target, result);
+            service.windows.record(target, result);
         }
     }
 
@@ -309,7 +310,8 @@ impl Analyzer {
         }
 
         // Operators are normally notified by the transition to `Held`. If the canary starts failing
-        // while the rollout is already paused or held, there is no transition, so warn them once.
+        // while the rollout is already paused or held, there is no such transition, so send a
+        // one-time warning instead.
         if action == Action::Hold
             && self.has_worse_canary()
             && !std::mem::replace(&mut self.state.has_warned_of_canary, true)
@@ -361,7 +363,7 @@ impl Analyzer {
                 }
                 (Move::Return, reason)
             }
-            Action::Advance => self.pass(rollout),
+            Action::Advance => self.pass_step(rollout),
             _ if !state.has_warned && (worse_control.is_some() || state.is_rollback_unsafe) => {
                 state.has_warned = true;
                 let earlier = || {
@@ -609,7 +611,7 @@ impl Analyzer {
     }
 
     /// Returns the move that follows a passed step: either a planned pause or the next step.
-    fn pass(&mut self, rollout: &Rollout) -> (Move, Reason) {
+    fn pass_step(&mut self, rollout: &Rollout) -> (Move, Reason) {
         let Some(step) = self.step(rollout) else {
             return (Move::Advance, Reason::default());
         };

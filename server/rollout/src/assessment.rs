@@ -113,7 +113,7 @@ impl Assessment {
         }
     }
 
-    pub(crate) fn add(&mut self, finding: impl Into<Finding>) {
+    pub(crate) fn add_finding(&mut self, finding: impl Into<Finding>) {
         self.findings.push(finding.into());
     }
 }

@@ -36,7 +36,8 @@ pub(crate) struct Clock {
     /// How far the latest interval advanced the timer: 0 if idle, and more than 1 after a burst.
     #[prost(uint32, tag = "7")]
     pub(crate) added: u32,
-    /// Counted intervals that this leader has observed in this step, and so has in its windows.
+    /// The number of this step's counted intervals that the current leader observed. Only those
+    /// intervals are in its sliding windows.
     #[prost(uint32, tag = "8")]
     pub(crate) seen: u32,
     /// Counted intervals since the canary warmed up.

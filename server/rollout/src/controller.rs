@@ -66,7 +66,7 @@ struct TrackedRollout {
     analyzer: Analyzer,
     cursor: Cursor,
     /// Why the last teardown was rejected.
-    rejection: Option<Finding>,
+    teardown_rejection: Option<Finding>,
 }
 
 impl Controller {
@@ -203,7 +203,7 @@ impl Controller {
                 .map(|canary| canary.service.as_str());
             let analyzer = &mut tracked.analyzer;
             if !rollout.is_under_analysis() {
-                analyzer.add(registry, rollout, &[], now);
+                analyzer.record(registry, rollout, &[], now);
             } else if let Some(period) = tracked.cursor.advance(poll, services) {
                 let causes = rollout.canaries.iter().filter_map(|canary| {
                     let errors = poll.recent_errors(canary.service.as_str());
@@ -219,7 +219,7 @@ impl Controller {
                     Some(Dependency { cause, change })
                 });
                 analyzer.set_dependency(causes.max_by_key(|cause| cause.change.is_some()));
-                analyzer.add(registry, rollout, &period.services, now);
+                analyzer.record(registry, rollout, &period.services, now);
             }
 
             let (mut next_move, mut finding) = analyzer.decide(registry, rollout);
@@ -259,7 +259,7 @@ impl Controller {
     /// Records why a teardown was rejected, for display. The teardown is retried every interval.
     pub fn record_teardown_rejection(&mut self, id: Revision, reason: &str) {
         if let Some(tracked) = self.rollouts.get_mut(&id) {
-            tracked.rejection = Some(Finding::new(Cause::None, reason));
+            tracked.teardown_rejection = Some(Finding::new(Cause::None, reason));
         }
     }
 
@@ -277,11 +277,11 @@ impl Controller {
 impl TrackedRollout {
     fn new(rollout: &Rollout, history: &History) -> Self {
         Self {
-            ticks_left: first_ticks(rollout),
+            ticks_left: ticks_until_first_poll(rollout),
             unsaved_intervals: 0,
             analyzer: Analyzer::new(rollout, history),
             cursor: Cursor::default(),
-            rejection: None,
+            teardown_rejection: None,
         }
     }
 
@@ -290,8 +290,8 @@ impl TrackedRollout {
             // Start the first interval only after the new weights are committed, so that the step
             // is never shorter than planned.
             self.cursor = Cursor::default();
-            self.rejection = None;
-            self.ticks_left = first_ticks(rollout);
+            self.teardown_rejection = None;
+            self.ticks_left = ticks_until_first_poll(rollout);
         }
         self.ticks_left = self.ticks_left.saturating_sub(1);
     }
@@ -299,7 +299,7 @@ impl TrackedRollout {
     fn checkpoint(&self) -> RolloutCheckpoint {
         let mut checkpoint = self.analyzer.checkpoint();
         if checkpoint.waits_for.is_none() {
-            checkpoint.waits_for = self.rejection.as_ref().map(finding_to_wire);
+            checkpoint.waits_for = self.teardown_rejection.as_ref().map(finding_to_wire);
         }
         checkpoint
     }
@@ -309,7 +309,7 @@ impl TrackedRollout {
 ///
 /// A rollout under analysis polls immediately, to record the starting totals for its first
 /// interval.
-fn first_ticks(rollout: &Rollout) -> u32 {
+fn ticks_until_first_poll(rollout: &Rollout) -> u32 {
     if rollout.is_under_analysis() {
         0
     } else {

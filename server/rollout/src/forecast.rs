@@ -58,10 +58,10 @@ impl Forecast {
 
         let mut warnings = Vec::new();
         if !Analyzer::new(bake, history).has_baseline() {
-            warnings.extend(missing_baseline(bake, &step, &traffic));
+            warnings.extend(missing_baseline_warning(bake, &step, &traffic));
         }
         if !step.relies_on_baseline {
-            warnings.extend(uneven_load(service, canary, traffic.share));
+            warnings.extend(uneven_load_warning(service, canary, traffic.share));
         }
         if let Err(rejection) = registry.check_roll_back(bake) {
             warnings.push(format!("this bake can't roll back: {rejection}"));
@@ -95,7 +95,7 @@ impl Traffic {
             return format!(
                 "{expected}. A verdict requires {}, which will take about {}",
                 low_traffic::REQUESTS_MIN,
-                minutes(low_traffic::REQUESTS_MIN / canary_rate)
+                format_minutes(low_traffic::REQUESTS_MIN / canary_rate)
             );
         }
         if step.relies_on_baseline {
@@ -113,7 +113,7 @@ impl Traffic {
             "{expected}, so an error rate of {:.1}% could go undetected. For a full comparison, \
              use --for {}",
             100.0 * 3.0 / requests,
-            minutes(low_traffic::FULL_ANALYSIS_REQUESTS / canary_rate)
+            format_minutes(low_traffic::FULL_ANALYSIS_REQUESTS / canary_rate)
         );
         let percent = (100.0 * self.share * low_traffic::FULL_ANALYSIS_REQUESTS / requests).ceil();
         if percent <= 50.0 {
@@ -133,7 +133,7 @@ fn request_rate(history: &History, canary: &Canary, now: Timestamp) -> f64 {
 }
 
 /// Warns about a missing baseline, unless this bake will record one from the control's traffic.
-fn missing_baseline(bake: &Rollout, step: &Step, traffic: &Traffic) -> Option<String> {
+fn missing_baseline_warning(bake: &Rollout, step: &Step, traffic: &Traffic) -> Option<String> {
     if step.relies_on_baseline {
         let consequence = match bake.plan.if_no_data {
             IfNoData::Hold => "will be held",
@@ -154,11 +154,15 @@ fn missing_baseline(bake: &Rollout, step: &Step, traffic: &Traffic) -> Option<St
     let needed = shortest
         .as_secs_f64()
         .max(health::REQUESTS_MIN / control_rate);
-    (needed > traffic.seconds)
-        .then(|| format!("{problem}. To record one, use --for {}", minutes(needed)))
+    (needed > traffic.seconds).then(|| {
+        format!(
+            "{problem}. To record one, use --for {}",
+            format_minutes(needed)
+        )
+    })
 }
 
-fn uneven_load(service: &Service, canary: &Canary, share: f64) -> Option<String> {
+fn uneven_load_warning(service: &Service, canary: &Canary, share: f64) -> Option<String> {
     let canary_capacity = service.capacity_of(std::slice::from_ref(&canary.group)) as f64;
     let control = service.capacity_of(&canary.controls) as f64;
     let ratio = (share / canary_capacity) / ((1.0 - share) / control);
@@ -174,6 +178,6 @@ fn uneven_load(service: &Service, canary: &Canary, share: f64) -> Option<String>
 }
 
 /// Formats a duration as a value for `--for`, rounded up to whole minutes.
-fn minutes(seconds: f64) -> String {
+fn format_minutes(seconds: f64) -> String {
     format!("{}m", (seconds / 60.0).ceil())
 }

@@ -45,7 +45,7 @@ const QUARTER: u32 = MINUTE / 4;
 /// Number of quarters in which a release needs traffic for that minute to be evaluated.
 const QUARTERS_MIN: usize = 3;
 
-/// How far back the analysis looks once there is no control.
+/// How far back the analysis looks when the canary has all traffic.
 const WINDOW: u32 = 30 * MINUTE;
 
 #[derive(Debug)]
@@ -122,9 +122,9 @@ impl Health {
             ..State::default()
         });
 
-        // A rollout learns the normal success rate from its first requests. When a bake starts, the
-        // canary may already be causing harm, so use the history unless a rate with the same
-        // interval length was inherited.
+        // A rollout learns the normal success rate from its first requests. A bake can't, because
+        // its canary may already be causing harm. It uses the history instead, unless an earlier
+        // bake measured the rate with the same interval length.
         if plan.is_bake && state.interval_seconds != seconds {
             state.successes = Successes::from_history(before, seconds);
         }
@@ -153,7 +153,7 @@ impl Health {
         self.state.step_failures = Tally::default();
     }
 
-    pub(crate) fn add(&mut self, context: &Context<'_>, interval: &Interval) {
+    pub(crate) fn record(&mut self, context: &Context<'_>, interval: &Interval) {
         if interval.requests() == 0 {
             return;
         }
@@ -170,7 +170,7 @@ impl Health {
             let sample = &interval.sides[side];
             let outliers = &mut self.outliers[side];
             let failures = &failed[side];
-            outliers.add(
+            outliers.record(
                 failures,
                 sample.unattributed_requests(),
                 &context.ready[side],
@@ -207,10 +207,10 @@ impl Health {
 
         let mut all = Values::sum([sides.canary, sides.control].into_iter());
         all.failures += Tally::new(1.0, 1.0) * interval.no_instance as f64;
-        all.failures.total += self
-            .state
-            .successes
-            .add(context, interval, &self.settings.successes);
+        all.failures.total +=
+            self.state
+                .successes
+                .record(context, interval, &self.settings.successes);
         self.state.step_failures += all.failures;
 
         let mut period = Period {
@@ -235,7 +235,7 @@ impl Health {
     fn update_state(&mut self, context: &Context<'_>) {
         // An outage that just started barely affects the one-minute average, so use the last
         // quarter if it's worse.
-        let [minute, quarter] = [MINUTE, QUARTER].map(|count| self.unsuccessful(count));
+        let [minute, quarter] = [MINUTE, QUARTER].map(|count| self.sum_unsuccessful(count));
         self.state.recent_unsuccessful = if quarter.mean() > minute.mean() {
             quarter
         } else {
@@ -244,7 +244,7 @@ impl Health {
 
         if self.window.last(SETTLING).len() == SETTLING as usize {
             self.state.before_step_back = None;
-            let minutes = self.last(SETTLING).failures;
+            let minutes = self.sum_last(SETTLING).failures;
             let has_all_requests = context.step.phase == Phase::FullTraffic;
             let baseline = &mut self.state.baseline;
             if baseline.discard_outage(minutes, SERVICE_ERROR_THRESHOLD, has_all_requests) {
@@ -264,7 +264,8 @@ impl Health {
     fn is_baseline_period(&self, context: &Context<'_>) -> bool {
         let step = context.step;
         if context.rollout.is_bake() {
-            // Like a rollout's first step, this is the deploy's only chance to observe the control.
+            // A bake at its starting share is the deploy's only chance to observe the control, so
+            // treat it like a rollout's first step.
             return context.rollout.is_at_starting_share() && step.phase == Phase::Bake;
         }
 
@@ -284,7 +285,7 @@ impl Health {
 
     /// Keeps a bake from passing while any value exceeds its threshold, even if not significantly.
     fn assess_bake(&self, context: &Context<'_>) -> Option<Assessment> {
-        let mut values = self.last(MINUTE);
+        let mut values = self.sum_last(MINUTE);
         if context.step.relies_on_baseline {
             // With no control, this is the only check that covers errors over the whole bake.
             // Latency still uses the last minute, to allow for warm-up.
@@ -295,7 +296,7 @@ impl Health {
             return None;
         }
 
-        let metrics = self.metrics(values);
+        let metrics = self.compare_with_baseline(values);
         let finding = Service::WorseThanBaseline {
             share: context.step.share,
             metric: metrics
@@ -322,7 +323,8 @@ impl Health {
             .find_sustained_excess(context, MINUTE, QUARTER)
             .or_else(|| self.find_sustained_excess(context, SETTLING, MINUTE))
             .or_else(|| {
-                // Without a control, no other signal accumulates a low-traffic service's errors.
+                // At 100%, the `error-rate` signal no longer runs. Check the whole window, so that
+                // a low-traffic service's errors can still add up to a finding.
                 let third = self.window.iter().len() as u32 / 3;
                 let is_due = context.step.phase == Phase::FullTraffic && third > MINUTE;
                 is_due.then(|| self.find_excess(context, 3 * third, third))?
@@ -340,7 +342,7 @@ impl Health {
             Assessment::default()
         };
         Assessment {
-            metrics: self.metrics(self.last(MINUTE)),
+            metrics: self.compare_with_baseline(self.sum_last(MINUTE)),
             ..assessment
         }
     }
@@ -370,7 +372,7 @@ impl Health {
 
         let minute = self.last_minute()?;
         let exceeds_threshold = |values| {
-            self.metrics(values)
+            self.compare_with_baseline(values)
                 .iter()
                 .any(|metric| metric.exceeds_threshold)
         };
@@ -389,7 +391,7 @@ impl Health {
         let exceeds_threshold = |side: Side| {
             [MINUTE, SETTLING].into_iter().any(|count| {
                 let values = Values::sum(self.window.last(count).map(|period| period.sides[side]));
-                self.metrics(values)
+                self.compare_with_baseline(values)
                     .iter()
                     .any(|metric| metric.exceeds_threshold)
             })
@@ -405,12 +407,12 @@ impl Health {
             return None;
         }
 
-        let failures = self.last(SETTLING).failures;
+        let failures = self.sum_last(SETTLING).failures;
         let is_mostly_failing = |failures: Tally| failures.total > failures.requests / 2.0;
         let is_outage = failures.total >= FAILURES_MIN as f64
             && is_mostly_failing(failures)
             && context.elapsed >= MINUTE
-            && is_mostly_failing(self.last(MINUTE).failures);
+            && is_mostly_failing(self.sum_last(MINUTE).failures);
         is_outage.then_some(Service::Outage {
             share: context.step.share,
             failures,
@@ -436,12 +438,12 @@ impl Health {
         let periods: Vec<_> = self.window.last(count).map(|period| period.all).collect();
         let chunks: Vec<_> = periods
             .chunks(length as usize)
-            .map(|chunk| self.metrics(Values::sum(chunk.iter().copied())))
+            .map(|chunk| self.compare_with_baseline(Values::sum(chunk.iter().copied())))
             .collect();
 
-        let all = self.last(count);
+        let all = self.sum_last(count);
         let (_, metric) = self
-            .metrics(all)
+            .compare_with_baseline(all)
             .into_iter()
             .enumerate()
             .find(|(index, metric)| {
@@ -462,7 +464,7 @@ impl Health {
     }
 
     /// Compares `values` with the baseline, which appears as the control in the returned metrics.
-    fn metrics(&self, values: Values) -> Vec<Metric> {
+    fn compare_with_baseline(&self, values: Values) -> Vec<Metric> {
         let baseline = &self.state.baseline;
         let compare =
             |name: &str, unit, now: Tally, baseline: Option<f64>, threshold: Option<Threshold>| {
@@ -503,14 +505,14 @@ impl Health {
     }
 
     /// Returns both releases' unsuccessful requests over the last `count` intervals.
-    fn unsuccessful(&self, count: u32) -> Tally {
+    fn sum_unsuccessful(&self, count: u32) -> Tally {
         self.window
             .last(count)
             .map(|period| period.unsuccessful.canary.all + period.unsuccessful.control.all)
             .sum()
     }
 
-    fn last(&self, count: u32) -> Values {
+    fn sum_last(&self, count: u32) -> Values {
         Values::sum(self.window.last(count).map(|period| period.all))
     }
 

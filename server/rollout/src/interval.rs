@@ -194,7 +194,7 @@ impl Sample {
                 if is_excluded(method, row) {
                     excluded += row_faults(row, fault);
                 } else {
-                    faults.count(row.set, row_faults(row, fault));
+                    faults.add(row.set, row_faults(row, fault));
                 }
             }
         }
@@ -263,7 +263,7 @@ impl Sample {
                 .instances
                 .extend(instances.map(|(id, load)| (id.clone(), *load)));
 
-            if let Some(table) = service.tables.get(&key) {
+            if let Some(table) = service.method_tables.get(&key) {
                 sample.table.merge(table);
             }
             if let Some(samples) = service.samples.get(&key) {

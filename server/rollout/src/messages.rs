@@ -46,25 +46,26 @@ impl<'a> MessageFormatter<'a> {
     }
 
     pub(crate) fn message(&self, findings: &[Finding]) -> String {
-        join(findings.iter().map(|finding| self.finding(finding)))
+        join(findings.iter().map(|finding| self.format_finding(finding)))
     }
 
-    fn finding(&self, finding: &Finding) -> String {
+    fn format_finding(&self, finding: &Finding) -> String {
         let name = &self.name;
         match finding {
-            Finding::Errors(errors) => self.errors(errors),
-            Finding::Mean(mean) => self.mean(mean),
-            Finding::Response(response) => self.response(response),
-            Finding::Service(service) => self.service(service),
-            Finding::Control(control) => self.control(control),
-            Finding::NoData(no_data) => self.no_data(no_data),
+            Finding::Errors(errors) => self.format_errors(errors),
+            Finding::Mean(mean) => self.format_mean(mean),
+            Finding::Response(response) => self.format_response(response),
+            Finding::Service(service) => self.format_service(service),
+            Finding::Control(control) => self.format_control(control),
+            Finding::NoData(no_data) => self.format_no_data(no_data),
             Finding::Restarts {
                 instances,
                 restarts,
                 exit_code,
                 problem,
             } => {
-                let message = self.restarts(instances, *restarts) + &last_exit(*exit_code);
+                let message =
+                    self.format_restarts(instances, *restarts) + &format_last_exit(*exit_code);
                 match problem {
                     Some(problem) => format!("{message}. {problem}"),
                     None => message,
@@ -74,7 +75,7 @@ impl<'a> MessageFormatter<'a> {
                 has_instances,
                 exit_code,
             } => {
-                let exit = last_exit(*exit_code);
+                let exit = format_last_exit(*exit_code);
                 if *has_instances {
                     let minute = describe_time(self.plan, MINUTE);
                     format!("{name} has had no ready instances for {minute}{exit}")
@@ -107,12 +108,12 @@ impl<'a> MessageFormatter<'a> {
                 "if this is expected, rerun with a higher --threshold for {signal}, or with \
                  --ignore {signal}"
             ),
-            Finding::SuggestDrain(instance) => self.drain(instance),
+            Finding::SuggestDrain(instance) => self.format_drain(instance),
             Finding::Stored(message) => message.clone(),
         }
     }
 
-    fn service(&self, finding: &Service) -> String {
+    fn format_service(&self, finding: &Service) -> String {
         let Self {
             service, canary, ..
         } = self;
@@ -138,7 +139,7 @@ impl<'a> MessageFormatter<'a> {
         }
     }
 
-    fn control(&self, finding: &Control) -> String {
+    fn format_control(&self, finding: &Control) -> String {
         let Self {
             service,
             canary,
@@ -169,7 +170,7 @@ impl<'a> MessageFormatter<'a> {
         }
     }
 
-    fn restarts(&self, instances: &[InstanceId], restarts: Sides<usize>) -> String {
+    fn format_restarts(&self, instances: &[InstanceId], restarts: Sides<usize>) -> String {
         let instances = match instances {
             [only] => format!("instance {only}"),
             several => format!("{} instances", several.len()),
@@ -184,7 +185,7 @@ impl<'a> MessageFormatter<'a> {
         )
     }
 
-    fn drain(&self, instance: &InstanceId) -> String {
+    fn format_drain(&self, instance: &InstanceId) -> String {
         let service = self.service;
         format!(
             "to continue without this instance, run: trimtab instance drain {service} {instance}"
@@ -216,7 +217,7 @@ fn truncated_list(all: &[String]) -> String {
     }
 }
 
-fn last_exit(code: Option<u32>) -> String {
+fn format_last_exit(code: Option<u32>) -> String {
     code.map(|code| format!(" (last exit code: {code})"))
         .unwrap_or_default()
 }

@@ -3,7 +3,7 @@
 //! Scrapes feed the resource signals and reveal traffic that bypasses the weights. They also
 //! replace load reports when callers report too little traffic. Scrape history isn't checkpointed.
 
-mod bypass;
+pub(crate) mod bypass;
 mod instance;
 pub(crate) mod release;
 
@@ -41,7 +41,8 @@ const REPORTED_REQUESTS_MIN: f64 = 10.0;
 /// Number of tracked instances at which metrics from departed instances are discarded.
 const TRACKED_INSTANCES_MAX: usize = 4 * INSTANCES_MAX;
 
-/// An instance that is due for a scrape. It isn't scheduled again until the result is recorded.
+/// An instance that is due for a scrape. The instance isn't scheduled again until the result is
+/// recorded.
 #[derive(Clone, Debug)]
 pub struct ScrapeTarget {
     pub(crate) rollout: Revision,
@@ -55,9 +56,11 @@ pub struct ScrapeTarget {
     pub is_expensive: bool,
 }
 
+/// Scrape state for both releases of one service.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     instances: BTreeMap<InstanceId, InstanceScrapes>,
+    /// Number of ready instances in each release, whether or not they are scraped.
     ready: Sides<usize>,
     methods: Methods,
     last_minute: Window<Sides<Traffic>>,
@@ -73,9 +76,9 @@ struct Traffic {
     /// Time covered by the scrapes, summed over all instances.
     seconds: f64,
     /// Attempts reported by callers.
-    reported: f64,
+    reported_requests: f64,
     /// Reported attempts that include a method name.
-    with_methods: f64,
+    requests_with_method: f64,
     /// The release's highest weight during the period, from 0 to 1.
     share: f64,
 }
@@ -98,12 +101,12 @@ impl Metrics {
     }
 
     /// Returns whether any instance has a metrics endpoint.
-    pub(crate) fn has_instances(&self) -> bool {
+    pub(crate) fn has_endpoints(&self) -> bool {
         !self.instances.is_empty()
     }
 
     /// Selects the instances to scrape, keeping the previous selection where possible.
-    pub(crate) fn targets(
+    pub(crate) fn select_targets(
         &mut self,
         service: &Service,
         rollout: &Rollout,
@@ -141,7 +144,7 @@ impl Metrics {
             scrapes.is_selected = found.is_some();
             match found {
                 Some((side, _)) => *side == scrapes.side,
-                None => has_capacity && scrapes.has_metrics(),
+                None => has_capacity && scrapes.has_recent_attempts(),
             }
         });
 
@@ -175,7 +178,7 @@ impl Metrics {
         if let Some(scrapes) = self.instances.get_mut(target.instance.id()) {
             scrapes.is_pending = false;
             scrapes.is_expensive = target.is_expensive;
-            scrapes.add(at, result, &mut self.methods);
+            scrapes.record(at, result, &mut self.methods);
         }
     }
 
@@ -183,13 +186,14 @@ impl Metrics {
     ///
     /// The two sources are never summed. `has_started` is whether all callers use this step's
     /// weights, and `seconds` is the interval's length.
-    pub(crate) fn fill(
+    pub(crate) fn end_interval(
         &mut self,
         interval: &mut Interval,
         load: &ServiceLoad,
         canary: &Canary,
         step: &Step,
-        (has_started, seconds): (bool, f64),
+        has_started: bool,
+        seconds: f64,
     ) {
         self.intervals = self.intervals.saturating_add(1);
         if self.instances.is_empty() {
@@ -199,7 +203,7 @@ impl Metrics {
 
         let shares = Sides::new(step.fraction(), 1.0 - step.fraction());
         let mut traffic =
-            Sides::from_fn(|side| Traffic::reported(load, groups(canary)[side], shares[side]));
+            Sides::from_fn(|side| Traffic::from_reports(load, groups(canary)[side], shares[side]));
         if !has_started && let Some(before) = self.last_minute.iter().last() {
             // Some callers still use the old weights, so allow for the higher of the two shares.
             for side in Side::BOTH {
@@ -211,11 +215,11 @@ impl Metrics {
         for (id, scrapes) in &mut self.instances {
             let release_traffic = &mut traffic[scrapes.side];
             let ready = self.ready[scrapes.side].max(1) as f64;
-            let (requests, covered) = scrapes.end_interval(release_traffic.reported / ready);
-            release_traffic.served.merge(&requests);
-            release_traffic.seconds += covered;
-            served[scrapes.side].coverage += covered / seconds / ready;
-            served[scrapes.side].add_served(id, &requests);
+            let scraped = scrapes.end_interval(release_traffic.reported_requests / ready);
+            release_traffic.served.merge(&scraped.requests);
+            release_traffic.seconds += scraped.seconds;
+            served[scrapes.side].coverage += scraped.seconds / seconds / ready;
+            served[scrapes.side].add_served(id, &scraped.requests);
         }
         self.last_minute.push(traffic);
         self.use_served_if_unreported(interval, served);
@@ -232,19 +236,20 @@ impl Metrics {
                 .any(|scrapes| scrapes.side == side && is_usable(scrapes))
         };
         if !any_instance(Side::Canary, InstanceScrapes::has_responded)
-            || !any_instance(Side::Control, InstanceScrapes::counts_requests)
+            || !any_instance(Side::Control, InstanceScrapes::exports_request_counts)
         {
             return;
         }
 
-        let minute = self.traffic(0);
+        let minute = self.sum_traffic(0);
         let mut served_requests = 0.0;
         for side in Side::BOTH {
             let traffic = &minute[side];
             if probes::may_be_mostly_probes(&traffic.served, traffic.seconds) {
                 served[side] = Sample::default();
             } else {
-                served_requests += traffic.served.requests() as f64 * self.scale(side);
+                served_requests +=
+                    traffic.served.requests() as f64 * self.extrapolation_factor(side);
             }
         }
 
@@ -252,9 +257,9 @@ impl Metrics {
             .min(REPORTED_REQUESTS_MIN * self.last_minute.iter().len() as f64);
         let is_underreported =
             |count: fn(&Traffic) -> f64| count(&minute.canary) + count(&minute.control) < enough;
-        if is_underreported(|traffic| traffic.reported) {
+        if is_underreported(|traffic| traffic.reported_requests) {
             interval.use_served(Origin::Instances, served);
-        } else if is_underreported(|traffic| traffic.with_methods) {
+        } else if is_underreported(|traffic| traffic.requests_with_method) {
             interval.use_served(Origin::Both, served);
         }
     }
@@ -273,7 +278,7 @@ impl Metrics {
     /// Sums the last minute's traffic, omitting the oldest `skipped` intervals.
     ///
     /// The share is still the maximum over the whole minute.
-    fn traffic(&self, skipped: usize) -> Sides<Traffic> {
+    fn sum_traffic(&self, skipped: usize) -> Sides<Traffic> {
         Sides::from_fn(|side| {
             let mut sum = Traffic::default();
             for (index, traffic) in self.last_minute.iter().map(|pair| &pair[side]).enumerate() {
@@ -281,8 +286,8 @@ impl Metrics {
                 if index >= skipped {
                     sum.served.merge(&traffic.served);
                     sum.seconds += traffic.seconds;
-                    sum.reported += traffic.reported;
-                    sum.with_methods += traffic.with_methods;
+                    sum.reported_requests += traffic.reported_requests;
+                    sum.requests_with_method += traffic.requests_with_method;
                 }
             }
             sum
@@ -290,7 +295,7 @@ impl Metrics {
     }
 
     /// Returns the ratio of ready instances to scraped instances.
-    fn scale(&self, side: Side) -> f64 {
+    fn extrapolation_factor(&self, side: Side) -> f64 {
         let scraped = self
             .instances
             .values()
@@ -300,24 +305,25 @@ impl Metrics {
 }
 
 impl Traffic {
-    fn reported(load: &ServiceLoad, groups: &[GroupName], share: f64) -> Traffic {
+    fn from_reports(load: &ServiceLoad, groups: &[GroupName], share: f64) -> Traffic {
         let mut traffic = Traffic {
             share,
             ..Traffic::default()
         };
         for group in groups.iter().cloned().map(Some) {
-            let [by_weight, by_name] = [&load.groups, &load.by_name]
+            let [by_weight, by_name] = [&load.groups, &load.routed_by_name]
                 .map(|loads| loads.get(&group).copied().unwrap_or_default());
             let total = by_weight.merge(by_name);
 
             // Instance metrics include requests routed by rule, so count those here too or the load
             // reports would look incomplete.
-            traffic.with_methods += load
-                .tables
+            traffic.requests_with_method += load
+                .method_tables
                 .get(&group)
                 .map_or(0.0, |table| table.requests() as f64)
                 + by_name.latencies.requests() as f64;
-            traffic.reported += (total.requests + total.fallback_requests + total.cancelled) as f64;
+            traffic.reported_requests +=
+                (total.requests + total.fallback_requests + total.cancelled) as f64;
         }
         traffic
     }

@@ -47,7 +47,7 @@ pub(crate) struct Dependency {
 /// Inputs to the decision table. Durations are in intervals.
 pub(crate) struct Inputs<'a> {
     pub(crate) rollout: &'a Rollout,
-    /// `None` before the first step.
+    /// The current step, or `None` before the first step.
     pub(crate) step: Option<Step>,
     pub(crate) services: Vec<&'a Findings>,
     /// Whether the step's planned duration has elapsed.
@@ -91,7 +91,7 @@ pub(crate) type ActionWithReason = (Action, Reason);
 
 /// Decides the rollout's next action.
 pub(crate) fn decide(inputs: &Inputs<'_>) -> ActionWithReason {
-    let (mut action, reason) = restrict(inputs, table(inputs));
+    let (mut action, reason) = restrict(inputs, first_matching_row(inputs));
 
     // Escalate a wait to a hold when it times out, or if the rollout is already held.
     let rollout = inputs.rollout;
@@ -112,7 +112,7 @@ pub(crate) fn decide(inputs: &Inputs<'_>) -> ActionWithReason {
 }
 
 /// Returns the action of the first matching row.
-fn table(inputs: &Inputs<'_>) -> ActionWithReason {
+fn first_matching_row(inputs: &Inputs<'_>) -> ActionWithReason {
     control_is_worse(inputs)
         .or_else(|| rollback_is_on_trial(inputs))
         .or_else(|| canary_is_worse_in_count(inputs))
@@ -125,7 +125,8 @@ fn table(inputs: &Inputs<'_>) -> ActionWithReason {
         .unwrap_or_else(|| proceed(inputs))
 }
 
-/// Row 1: if the control is worse, undo any step back. [`restrict`] prevents further ones.
+/// Row 1: if the control is worse, undo any step back. [`restrict`] keeps the rollout from stepping
+/// back again.
 fn control_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let control = inputs.worse_control()?;
     if !inputs.is_stepped_back() || inputs.is_other_canary_worse() {
@@ -204,7 +205,7 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     }
 
     // Once a shipped release has stepped back, only continue down to the bake share if the canary
-    // alone is degraded. Without that, there is no evidence that the control would do better.
+    // alone is degraded. Otherwise, there is no evidence that the control would do better.
     let is_only_canary_degraded = inputs
         .services
         .iter()

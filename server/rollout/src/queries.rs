@@ -40,8 +40,10 @@ pub struct QueryTarget {
     /// The evaluation time, which is the end of the window.
     pub at: Timestamp,
     pub(crate) rollout: Revision,
+    /// Index of the service in the rollout.
     pub(crate) service: usize,
     name: String,
+    /// The start of the window.
     started: Timestamp,
     must_not_fall: bool,
 }
@@ -56,7 +58,7 @@ pub(crate) struct QueryResult {
 
 /// Schedules a service's queries over consecutive, non-overlapping windows.
 #[derive(Debug, Default)]
-pub(crate) struct Windows {
+pub(crate) struct QueryWindows {
     /// Window start times, by query name.
     starts: BTreeMap<String, WindowStarts>,
     /// Results to include in the next interval.
@@ -167,11 +169,11 @@ impl Query {
     }
 }
 
-impl Windows {
+impl QueryWindows {
     /// Returns the query to run if its window has elapsed, and starts the next window.
     ///
     /// `service_index` is the service's position in the rollout.
-    pub(crate) fn due(
+    pub(crate) fn take_due(
         &mut self,
         (name, query): (&str, Option<&Query>),
         (service, groups): (&ServiceName, Sides<&GroupName>),
@@ -213,7 +215,11 @@ impl Windows {
     }
 
     /// Records a query result, unless it belongs to a previous step.
-    pub(crate) fn add(&mut self, target: &QueryTarget, result: Result<[Option<f64>; 2], String>) {
+    pub(crate) fn record(
+        &mut self,
+        target: &QueryTarget,
+        result: Result<[Option<f64>; 2], String>,
+    ) {
         let starts = self.starts.get(&target.name);
         if starts.is_none_or(|starts| target.started < starts.first) {
             return;

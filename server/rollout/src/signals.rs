@@ -159,6 +159,7 @@ pub(crate) const EVIDENCE_THRESHOLD: f64 = 100.0;
 #[derive(Debug)]
 pub(crate) struct Signal {
     pub(crate) name: &'static str,
+    /// Describes what the signal compares, for display.
     compares: &'static str,
     /// The default threshold and its margin's unit, or `None` if the threshold isn't configurable.
     threshold: Option<(Threshold, MetricUnit)>,
@@ -191,7 +192,7 @@ pub(crate) trait Comparison: fmt::Debug + Send {
     fn start_step(&mut self) {}
 
     /// Records an interval, which may have no traffic, and assesses the step so far.
-    fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment;
+    fn record(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment;
 
     /// Returns the state to checkpoint. A new leader passes it to [`Signal::start`].
     fn state(&self) -> Vec<u8> {
@@ -220,7 +221,7 @@ impl Signal {
             Source::Restarts(weight) => Box::new(restarts::Restarts::new(weight)),
             Source::Latency => Box::new(latency::Latency::new(self.name, settings)),
             Source::Means(observe, schedule) => {
-                Box::new(Means::new(self.name, (observe, schedule), settings))
+                Box::new(Means::new(self.name, observe, schedule, settings))
             }
             Source::Requests => Box::new(requests::Requests::new(state)),
             Source::Baseline => return None,
@@ -232,8 +233,8 @@ impl Signal {
     pub(crate) fn works_without_control(&self, plan: &Plan) -> bool {
         match self.source {
             Source::Restarts(_) | Source::Baseline => true,
-            // A bake must not pass without traffic. A shipped release is only being monitored, so
-            // it doesn't need any.
+            // A bake must not pass without traffic. A shipped rollout has already passed and is
+            // only being monitored, so a lack of traffic doesn't matter.
             Source::Requests => plan.is_bake,
             _ => false,
         }

@@ -4,9 +4,14 @@
 //! into registry commands. Reads go to `fetch`, which serves the application `list` built from
 //! service views.
 //!
-//! Eureka has neither weights nor acks, so `slots` emulates weights with repeated round-robin
-//! entries, and `callers` infers acks from polling behavior. During a migration, `bridge` exchanges
-//! instances with the existing Eureka server.
+//! The Eureka protocol lacks two features that Trimtab needs:
+//!
+//! - It has no weights, so `slots` emulates them by repeating an instance in the client's
+//!   round-robin rotation.
+//! - Clients don't acknowledge updates, so `callers` works out which revision each client is using
+//!   from the requests it makes.
+//!
+//! During a migration, `bridge` exchanges instances with the existing Eureka server.
 //!
 //! See `docs/guides/eureka.md` for the user guide.
 

@@ -26,14 +26,14 @@ pub(crate) struct ClientRequest {
 /// Repeats of a request since it was last logged.
 #[derive(Debug)]
 struct Aggregate {
-    since: Instant,
+    interval_start: Instant,
     count: u64,
     last: ClientRequest,
 }
 
 /// How a request should be logged.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum AddOutcome {
+pub(super) enum RecordOutcome {
     /// Log the request immediately.
     NeedsLine,
     /// The request will be included in a later line's count.
@@ -49,7 +49,7 @@ pub(super) struct RequestAggregator(HashMap<(String, bool), HashMap<(String, IpA
 
 impl RequestAggregator {
     /// Counts a request and returns how it should be logged.
-    pub(super) fn add(&mut self, request: &ClientRequest, now: Instant) -> AddOutcome {
+    pub(super) fn record(&mut self, request: &ClientRequest, now: Instant) -> RecordOutcome {
         let client = (request.identity.clone(), request.is_denied);
         let requests = self.0.entry(client).or_default();
 
@@ -57,27 +57,27 @@ impl RequestAggregator {
         if let Some(aggregate) = requests.get_mut(&key) {
             aggregate.count += 1;
             aggregate.last = request.clone();
-            return AddOutcome::Aggregated;
+            return RecordOutcome::Aggregated;
         }
 
         if requests.len() >= DISTINCT_REQUESTS_MAX {
-            return AddOutcome::Dropped;
+            return RecordOutcome::Dropped;
         }
         let aggregate = Aggregate {
-            since: now,
+            interval_start: now,
             count: 0,
             last: request.clone(),
         };
         requests.insert(key, aggregate);
-        AddOutcome::NeedsLine
+        RecordOutcome::NeedsLine
     }
 
     /// Returns the aggregated requests that are due to be logged, with their counts.
-    pub(super) fn due(&mut self, now: Instant) -> Vec<(ClientRequest, u64)> {
+    pub(super) fn take_due(&mut self, now: Instant) -> Vec<(ClientRequest, u64)> {
         let mut due = Vec::new();
         self.0.retain(|_, requests| {
             requests.retain(|_, aggregate| {
-                if now.duration_since(aggregate.since) < LINE_INTERVAL {
+                if now.duration_since(aggregate.interval_start) < LINE_INTERVAL {
                     return true;
                 }
                 // Forget a request that hasn't recurred for a full interval, so that its next
@@ -87,7 +87,7 @@ impl RequestAggregator {
                 }
 
                 due.push((aggregate.last.clone(), aggregate.count));
-                aggregate.since = now;
+                aggregate.interval_start = now;
                 aggregate.count = 0;
                 true
             });
@@ -99,30 +99,36 @@ impl RequestAggregator {
 
 /// Maximum number of instance lines per identity in each [`LINE_INTERVAL`], sized for the largest
 /// possible service. Without a limit, one service could fill the disk and hide later changes.
-const INSTANCES_MAX: u32 = 20_000;
+const INSTANCE_LINES_MAX: u32 = 20_000;
 
 /// Counts instance lines per identity in the current interval.
 #[derive(Debug, Default)]
 pub(super) struct InstanceLineLimiter {
-    by_identity: HashMap<String, u32>,
-    since: Option<Instant>,
+    lines_by_identity: HashMap<String, u32>,
+    interval_start: Option<Instant>,
 }
 
 impl InstanceLineLimiter {
     /// Counts a line for an instance registered by `identity` and returns whether it's within the
     /// limit. Plaintext clients aren't limited.
-    pub(super) fn allows(&mut self, identity: &str, now: Instant) -> bool {
-        if self.since.is_none_or(|since| now - since >= LINE_INTERVAL) {
-            self.by_identity.clear();
-            self.since = Some(now);
+    pub(super) fn try_acquire(&mut self, identity: &str, now: Instant) -> bool {
+        if self
+            .interval_start
+            .is_none_or(|interval_start| now - interval_start >= LINE_INTERVAL)
+        {
+            self.lines_by_identity.clear();
+            self.interval_start = Some(now);
         }
 
         if identity.is_empty() {
             return true;
         }
-        let lines = self.by_identity.entry(identity.to_owned()).or_default();
+        let lines = self
+            .lines_by_identity
+            .entry(identity.to_owned())
+            .or_default();
         *lines = lines.saturating_add(1);
-        *lines <= INSTANCES_MAX
+        *lines <= INSTANCE_LINES_MAX
     }
 }
 
@@ -143,40 +149,43 @@ mod tests {
         };
         let denied = |request| for_service(request, 49);
         let mut requests = RequestAggregator::default();
-        assert_eq!(requests.add(&denied("Shift"), at(0)), AddOutcome::NeedsLine);
         assert_eq!(
-            requests.add(&denied("Teardown"), at(0)),
-            AddOutcome::NeedsLine
+            requests.record(&denied("Shift"), at(0)),
+            RecordOutcome::NeedsLine
+        );
+        assert_eq!(
+            requests.record(&denied("Teardown"), at(0)),
+            RecordOutcome::NeedsLine
         );
         for second in 1..50 {
             assert_eq!(
-                requests.add(&for_service("Shift", second), at(second)),
-                AddOutcome::Aggregated
+                requests.record(&for_service("Shift", second), at(second)),
+                RecordOutcome::Aggregated
             );
         }
-        assert_eq!(requests.due(at(59)), []);
-        assert_eq!(requests.due(at(60)), [(denied("Shift"), 49)]);
+        assert_eq!(requests.take_due(at(59)), []);
+        assert_eq!(requests.take_due(at(60)), [(denied("Shift"), 49)]);
         assert_eq!(
-            requests.add(&denied("Shift"), at(61)),
-            AddOutcome::Aggregated
+            requests.record(&denied("Shift"), at(61)),
+            RecordOutcome::Aggregated
         );
         assert_eq!(
-            requests.add(&denied("Teardown"), at(61)),
-            AddOutcome::NeedsLine
+            requests.record(&denied("Teardown"), at(61)),
+            RecordOutcome::NeedsLine
         );
-        assert_eq!(requests.due(at(120)), [(denied("Shift"), 1)]);
-        assert_eq!(requests.due(at(180)), []);
+        assert_eq!(requests.take_due(at(120)), [(denied("Shift"), 1)]);
+        assert_eq!(requests.take_due(at(180)), []);
         assert_eq!(
-            requests.add(&denied("Shift"), at(181)),
-            AddOutcome::NeedsLine
+            requests.record(&denied("Shift"), at(181)),
+            RecordOutcome::NeedsLine
         );
         let from_another_host = ClientRequest {
             address: ([127, 0, 0, 2], 1).into(),
             ..denied("Shift")
         };
         assert_eq!(
-            requests.add(&from_another_host, at(182)),
-            AddOutcome::NeedsLine
+            requests.record(&from_another_host, at(182)),
+            RecordOutcome::NeedsLine
         );
     }
 
@@ -192,16 +201,16 @@ mod tests {
         let mut requests = RequestAggregator::default();
         let now = Instant::now();
         let reader = (0..20_000).filter(|host| {
-            requests.add(&from("reader", true, *host), now) == AddOutcome::NeedsLine
+            requests.record(&from("reader", true, *host), now) == RecordOutcome::NeedsLine
         });
         assert_eq!(reader.count(), DISTINCT_REQUESTS_MAX);
         assert_eq!(
-            requests.add(&from("ann", false, 0), now),
-            AddOutcome::NeedsLine
+            requests.record(&from("ann", false, 0), now),
+            RecordOutcome::NeedsLine
         );
         assert_eq!(
-            requests.add(&from("cart", true, 0), now),
-            AddOutcome::NeedsLine
+            requests.record(&from("cart", true, 0), now),
+            RecordOutcome::NeedsLine
         );
     }
 
@@ -209,9 +218,9 @@ mod tests {
     fn instance_lines_are_rate_limited_per_identity() {
         let mut lines = InstanceLineLimiter::default();
         let now = Instant::now();
-        let cart_lines = (0..3 * INSTANCES_MAX).filter(|_| lines.allows("cart", now));
-        assert_eq!(cart_lines.count(), INSTANCES_MAX as usize);
-        assert!(lines.allows("catalog", now));
-        assert!(lines.allows("cart", now + LINE_INTERVAL));
+        let cart_lines = (0..3 * INSTANCE_LINES_MAX).filter(|_| lines.try_acquire("cart", now));
+        assert_eq!(cart_lines.count(), INSTANCE_LINES_MAX as usize);
+        assert!(lines.try_acquire("catalog", now));
+        assert!(lines.try_acquire("cart", now + LINE_INTERVAL));
     }
 }

@@ -73,9 +73,8 @@ pub struct ClientConnection {
     user_agent: OnceLock<String>,
     /// Callers and instances that use the connection.
     uses: Mutex<BTreeSet<String>>,
-    /// The name and certificate expiry of one of the client's instances whose serving certificate
-    /// is due for renewal.
-    served: Mutex<Option<(String, u64)>>,
+    /// See [`Self::served_certificate`].
+    served_certificate: Mutex<Option<(String, u64)>>,
 }
 
 impl ClientConnection {
@@ -97,7 +96,7 @@ impl ClientConnection {
             first_use: OnceLock::new(),
             user_agent: OnceLock::new(),
             uses: Mutex::default(),
-            served: Mutex::default(),
+            served_certificate: Mutex::default(),
         }
     }
 
@@ -303,14 +302,14 @@ impl ClientConnection {
         certificate.is_some_and(|certificate| certificate.not_after < credentials::now())
     }
 
-    /// Returns the name and certificate expiry of one of the client's instances whose serving
-    /// certificate is due for renewal.
+    /// If one of the client's instances serves a certificate that's due for renewal, returns the
+    /// instance's name and the certificate's expiry in Unix seconds.
     pub fn served_certificate(&self) -> Option<(String, u64)> {
-        self.served.lock().clone()
+        self.served_certificate.lock().clone()
     }
 
-    pub fn set_served_certificate(&self, served: Option<(String, u64)>) {
-        *self.served.lock() = served;
+    pub fn set_served_certificate(&self, served_certificate: Option<(String, u64)>) {
+        *self.served_certificate.lock() = served_certificate;
     }
 
     /// Returns whether the client connected with a certificate that was already due for renewal,
@@ -540,7 +539,7 @@ impl ClientConnection {
     }
 
     fn audit_request(&self, request: &str, service: Option<&str>, is_denied: bool) {
-        self.audit.request(|| ClientRequest {
+        self.audit.log_request(|| ClientRequest {
             identity: self.identity().map_or("", Identity::as_str).to_owned(),
             is_denied,
             request: request.to_owned(),

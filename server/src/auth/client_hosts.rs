@@ -53,7 +53,7 @@ impl ClientHosts {
         let ip = client.address.ip().to_canonical();
         let names: BTreeSet<String> = addresses
             .iter()
-            .filter(|address| address.numeric().is_none())
+            .filter(|address| address.socket_addr().is_none())
             .map(|address| host(address).to_owned())
             .collect();
 
@@ -72,7 +72,7 @@ impl ClientHosts {
         let ClientHosts::Only(ip, names) = self else {
             return matches!(self, ClientHosts::All);
         };
-        match address.numeric() {
+        match address.socket_addr() {
             Some(numeric) => numeric.ip() == *ip,
             None => names.iter().any(|name| name == host(address)),
         }

@@ -36,14 +36,14 @@ struct Inner {
     next_id: AtomicU64,
     open: Mutex<HashMap<u64, OpenConnection>>,
     /// When each past plaintext client disconnected, in Unix seconds.
-    past: Mutex<HashMap<PastClient, u64>>,
+    disconnect_times: Mutex<HashMap<PastClient, u64>>,
 }
 
 #[derive(Debug)]
 struct OpenConnection {
     client: Arc<ClientConnection>,
     /// Closes the connection when dropped.
-    _close: oneshot::Sender<()>,
+    _close_tx: oneshot::Sender<()>,
 }
 
 /// A guard that unregisters its connection when dropped.
@@ -62,7 +62,7 @@ impl OpenConnections {
         let (close, closed) = oneshot::channel();
         let open = OpenConnection {
             client: Arc::clone(&client),
-            _close: close,
+            _close_tx: close,
         };
         self.lock().insert(id, open);
         Entry {
@@ -87,10 +87,10 @@ impl OpenConnections {
     /// Returns the plaintext clients that disconnected within the last day, with their disconnect
     /// times in Unix seconds.
     pub fn past_clients(&self) -> HashMap<PastClient, u64> {
-        self.past().clone()
+        self.disconnect_times().clone()
     }
 
-    fn disconnected(&self, client: &ClientConnection) {
+    fn record_disconnect(&self, client: &ClientConnection) {
         let uses = client.uses();
         // The list shows which clients still need to migrate to TLS. Replicas are excluded because
         // they migrate when they restart.
@@ -100,15 +100,15 @@ impl OpenConnections {
         }
 
         let now = credentials::now();
-        let mut past = self.past();
-        past.insert(
+        let mut disconnect_times = self.disconnect_times();
+        disconnect_times.insert(
             (client.address.ip(), uses, client.user_agent().to_owned()),
             now,
         );
-        if past.len() > PAST_CLIENTS_MAX {
-            let oldest = past.iter().min_by_key(|(_, at)| **at);
+        if disconnect_times.len() > PAST_CLIENTS_MAX {
+            let oldest = disconnect_times.iter().min_by_key(|(_, at)| **at);
             if let Some(oldest) = oldest.map(|(client, _)| client.clone()) {
-                past.remove(&oldest);
+                disconnect_times.remove(&oldest);
             }
         }
     }
@@ -120,9 +120,9 @@ impl OpenConnections {
     }
 
     /// Starts a graceful shutdown of connections that are past their deadline, and closes any that
-    /// are still open a minute later.
+    /// are still open a minute later. `now` is in Unix seconds.
     pub fn close_expired(&self, now: u64) {
-        self.past()
+        self.disconnect_times()
             .retain(|_, at| now.saturating_sub(*at) < PAST_RETENTION_SECS);
 
         self.lock().retain(|_, connection| {
@@ -134,8 +134,8 @@ impl OpenConnections {
         });
     }
 
-    fn past(&self) -> MutexGuard<'_, HashMap<PastClient, u64>> {
-        self.inner.past.lock()
+    fn disconnect_times(&self) -> MutexGuard<'_, HashMap<PastClient, u64>> {
+        self.inner.disconnect_times.lock()
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, OpenConnection>> {
@@ -156,7 +156,7 @@ impl Drop for Entry {
     fn drop(&mut self) {
         let open = self.connections.lock().remove(&self.id);
         if let Some(open) = open {
-            self.connections.disconnected(&open.client);
+            self.connections.record_disconnect(&open.client);
         }
     }
 }

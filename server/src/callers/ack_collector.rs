@@ -34,8 +34,8 @@ pub struct AckCollector {
     callers: Arc<ConnectedCallers>,
     poller: Arc<Poller>,
     peers: Peers,
-    /// Limits large lists to one at a time. Building one can't be canceled, and ties up a thread
-    /// and up to hundreds of megabytes.
+    /// Ensures that only one large ack list is built at a time. Building a list can't be canceled,
+    /// ties up a thread and may use hundreds of megabytes.
     large_list_lock: tokio::sync::Mutex<()>,
 }
 
@@ -57,14 +57,14 @@ impl AckCollector {
 
     /// Collects acks and in-flight request counts from all replicas.
     pub async fn collect(&self, services: &[ServiceName]) -> ClusterAcks {
-        self.collect_when(services, NO_WAIT).await
+        self.collect_after_acks(services, NO_WAIT).await
     }
 
     /// Collects acks after each replica has briefly waited for its callers to acknowledge
-    /// `revision`. See [`AckCollector::confirmed`].
-    pub async fn collect_when(&self, services: &[ServiceName], revision: u64) -> ClusterAcks {
+    /// `revision`. See [`AckCollector::wait_for_local_acks`].
+    pub async fn collect_after_acks(&self, services: &[ServiceName], revision: u64) -> ClusterAcks {
         let responses = self.query_peers(services, revision, Vec::new());
-        let ((), responses) = join(self.confirmed(services, revision), responses).await;
+        let ((), responses) = join(self.wait_for_local_acks(services, revision), responses).await;
         let local = self.local_acks(services).await;
 
         let ack_count: usize = responses
@@ -96,14 +96,14 @@ impl AckCollector {
             route_revisions,
         };
 
-        let mut removed = self.poller.running_peers();
+        let mut removed_peers = self.poller.running_peers();
         let mut responses = self.peers.query_all(QUERY_TIMEOUT, &request).await;
 
         // A replica that was just removed is no longer queried, but its callers aren't recorded as
         // lost until the next poll. Treat it as unresponsive in the meantime, so that commands
         // still wait for them.
-        removed.retain(|replica| responses.iter().all(|(queried, _)| queried != replica));
-        responses.extend(removed.into_iter().map(|replica| (replica, None)));
+        removed_peers.retain(|replica| responses.iter().all(|(queried, _)| queried != replica));
+        responses.extend(removed_peers.into_iter().map(|replica| (replica, None)));
         responses
     }
 
@@ -125,7 +125,7 @@ impl AckCollector {
 
     /// Returns this replica's acks and in-flight request counts.
     pub async fn local_acks(&self, services: &[ServiceName]) -> AcksResponse {
-        let list = || {
+        let build_response = || {
             let now = self.started.elapsed();
             let replica = self.peers.local().id;
 
@@ -152,10 +152,10 @@ impl AckCollector {
         };
 
         if services.len() * self.callers.count() < LARGE_LIST_THRESHOLD {
-            return list();
+            return build_response();
         }
         let _permit = self.large_list_lock.lock().await;
-        long_work::run(true, list)
+        long_work::run(true, build_response)
     }
 
     /// Returns each service's local caller count, and how many have acknowledged its revision.
@@ -180,11 +180,11 @@ impl AckCollector {
 
     /// Builds the response fields used to detect missing callers.
     fn local_losses(&self, services: &[ServiceName]) -> AcksResponse {
-        let narrow = |loss: Loss| Loss {
+        let filter_to_services = |loss: Loss| Loss {
             expected: loss.expected.for_services(services),
             ..loss
         };
-        let losses = self.poller.losses().into_iter().map(narrow);
+        let losses = self.poller.losses().into_iter().map(filter_to_services);
         let (_, connected) = self.callers.counts();
         AcksResponse {
             losses: losses.map(|loss| (&loss).into()).collect(),
@@ -196,10 +196,11 @@ impl AckCollector {
 
     /// Waits for this replica's callers to acknowledge `revision`.
     ///
-    /// Gives up after [`ACK_WAIT_TIMEOUT`] plus an allowance for ack delay, which grows with the
-    /// number of callers. Waiting pays off because a response lists every caller, so a premature
-    /// one costs more than sending the update did.
-    pub async fn confirmed(&self, services: &[ServiceName], revision: u64) {
+    /// An ack response lists every caller, which makes it more expensive than sending the update
+    /// itself. Waiting avoids building a response that would just have to be requested again. The
+    /// wait ends after [`ACK_WAIT_TIMEOUT`], plus an allowance for ack delay that grows with the
+    /// number of callers.
+    pub async fn wait_for_local_acks(&self, services: &[ServiceName], revision: u64) {
         let mut changes = self.callers.changes();
         let confirmed = async {
             while !self.callers.all_acked(services, revision) {

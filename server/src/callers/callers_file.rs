@@ -37,20 +37,20 @@ pub(super) async fn persist_loop(callers: Arc<Callers>, data_dir: PathBuf) {
         return;
     }
 
-    let mut written = None;
+    let mut saved_losses = None;
     loop {
         let started = Instant::now();
         let poller = Arc::clone(&callers.poller);
         let directory = data_dir.clone();
         let save = move || {
             let losses = poller.losses_to_persist();
-            if written.as_ref() != Some(&losses) {
+            if saved_losses.as_ref() != Some(&losses) {
                 write(&directory, &losses);
             }
             losses
         };
         // Await the write even during shutdown, so that it can't outlive this task.
-        written = spawn_blocking(save).await.ok();
+        saved_losses = spawn_blocking(save).await.ok();
 
         let delay = sleep(SAVE_INTERVAL.max(started.elapsed() * SAVE_INTERVAL_FACTOR));
         if stop.run_until_cancelled(delay).await.is_none() {

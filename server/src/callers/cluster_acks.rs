@@ -162,11 +162,12 @@ impl ClusterAcks {
             .flat_map(BTreeMap::values)
             .filter(|caller| caller.group == group.as_str());
 
-        // Load reports usually include long-running requests too. To avoid double counting, only
-        // use the separate long-request entry when there are no others.
-        let is_alone = callers.clone().count() == 1;
+        // Envoy's long-running requests have their own entry, but usually appear in its load
+        // reports too. To avoid counting them twice, only use that entry if no caller reports any
+        // requests.
+        let is_only_entry = callers.clone().count() == 1;
         let mut callers: Vec<(&str, u64)> = callers
-            .filter(|caller| is_alone || caller.caller_id != LONG_REQUESTS_ID)
+            .filter(|caller| is_only_entry || caller.caller_id != LONG_REQUESTS_ID)
             .map(|caller| (caller.name.as_str(), caller.requests))
             .collect();
         callers.sort_by_key(|(_, requests)| Reverse(*requests));
@@ -175,10 +176,11 @@ impl ClusterAcks {
 
     /// Returns whether the group has no in-flight requests and every caller is accounted for.
     pub fn is_idle(&self, service: &ServiceName, group: &GroupName) -> bool {
-        // Any ack satisfies revision 1. A caller that hasn't acked yet hasn't sent a load report
-        // either, so it may have requests in flight.
-        let reported = self.acks(std::slice::from_ref(service), 1);
-        reported.complete() && self.in_flight(service, group).is_empty()
+        // A caller that has never acked hasn't sent a load report either, so it may have unreported
+        // requests in flight. Every ack is at least revision 1, so checking for that revision finds
+        // exactly those callers.
+        let first_acks = self.acks(std::slice::from_ref(service), 1);
+        first_acks.is_complete() && self.in_flight(service, group).is_empty()
     }
 
     /// Returns the ack progress for `services`. `reasons_to_wait` covers every service in the
@@ -261,7 +263,7 @@ impl Acks {
         warnings
     }
 
-    pub fn complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.laggards.is_empty() && self.reasons_to_wait.is_empty()
     }
 

@@ -3,6 +3,8 @@
 //! Streams register their subscriptions, acks and in-flight requests here. When a stream breaks,
 //! its caller is retained for a grace period, because it may still be routing with its last view.
 //! Adapters supply callers that have no stream through `polling`.
+//!
+//! Times such as `now` are measured from replica startup.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -42,7 +44,7 @@ const NAMED_MAX: usize = 1_000;
 ///
 /// The limit bounds memory. It's per identity so that one client can't crowd out another's callers
 /// while they switch replicas.
-const BROKEN_MAX: usize = 100_000;
+const BROKEN_ENTRIES_MAX: usize = 100_000;
 
 /// The placeholder secret for adapter callers, which don't send one.
 const NO_SECRET: u64 = 0;
@@ -92,7 +94,7 @@ struct Table {
     broken_streams: VecDeque<BrokenStream>,
     /// Nothing in `broken` expires before this time.
     retain_broken_until: Duration,
-    /// The sum of [`Caller::entries`] in `broken`, by identity.
+    /// The sum of [`Caller::entry_count`] in `broken`, by identity.
     broken_entries: HashMap<Option<Identity>, usize>,
     /// An index of the revisions acknowledged by `callers` and `broken`.
     acked: AckedRevisions,
@@ -124,7 +126,7 @@ struct BrokenStream {
 }
 
 impl Table {
-    fn next_connection(&mut self) -> ConnectionId {
+    fn allocate_connection_id(&mut self) -> ConnectionId {
         let connection = ConnectionId(self.next_connection);
         self.next_connection += 1;
         connection
@@ -151,17 +153,17 @@ impl Table {
         {
             if let Some(caller) = self.broken.remove(&connection) {
                 let entries = self.broken_entries.remove(&identity).unwrap_or_default();
-                if entries > caller.entries() {
+                if entries > caller.entry_count() {
                     self.broken_entries
-                        .insert(identity, entries - caller.entries());
+                        .insert(identity, entries - caller.entry_count());
                 }
-                self.forget(connection, &caller);
+                self.remove_from_indexes(connection, &caller);
             }
         }
     }
 
     /// Removes a caller from the ack, nack and in-flight indexes.
-    fn forget(&mut self, connection: ConnectionId, caller: &Caller) {
+    fn remove_from_indexes(&mut self, connection: ConnectionId, caller: &Caller) {
         self.nacking_connections.remove(&connection);
         for (service, revision) in &caller.confirmed {
             self.acked.remove(service, connection, *revision);
@@ -216,8 +218,8 @@ impl Caller {
         }
     }
 
-    /// Returns how many entries this caller contributes toward [`BROKEN_MAX`].
-    fn entries(&self) -> usize {
+    /// Returns how many entries this caller contributes toward [`BROKEN_ENTRIES_MAX`].
+    fn entry_count(&self) -> usize {
         self.confirmed.len() + self.in_flight.len()
     }
 
@@ -305,14 +307,14 @@ impl ConnectedCallers {
 
     fn open(&self, caller: Caller) -> ConnectionId {
         let mut table = self.lock();
-        let connection = table.next_connection();
+        let connection = table.allocate_connection_id();
         table.callers.insert(connection, caller);
         connection
     }
 
     /// Allocates an ID for an observer, which receives views but doesn't count as a caller.
     pub fn connect_observer(&self) -> ConnectionId {
-        self.lock().next_connection()
+        self.lock().allocate_connection_id()
     }
 
     /// Counts a service's callers and how many have acknowledged `revision`. Disconnected callers
@@ -351,7 +353,7 @@ impl ConnectedCallers {
     pub fn disconnect(&self, connection: ConnectionId) {
         let mut table = self.lock();
         if let Some(caller) = table.close(connection) {
-            table.forget(connection, &caller);
+            table.remove_from_indexes(connection, &caller);
         }
         drop(table);
         self.notify();
@@ -378,9 +380,9 @@ impl ConnectedCallers {
             .copied()
             .unwrap_or_default();
 
-        match caller.filter(|caller| caller.entries() > 0) {
-            Some(caller) if entries < BROKEN_MAX => {
-                let entries = entries + caller.entries();
+        match caller.filter(|caller| caller.entry_count() > 0) {
+            Some(caller) if entries < BROKEN_ENTRIES_MAX => {
+                let entries = entries + caller.entry_count();
                 table.broken_entries.insert(identity.clone(), entries);
                 table.broken.insert(connection, caller);
                 table.broken_streams.push_back(BrokenStream {
@@ -389,7 +391,7 @@ impl ConnectedCallers {
                     identity,
                 });
             }
-            Some(forgotten) => table.forget(connection, &forgotten),
+            Some(forgotten) => table.remove_from_indexes(connection, &forgotten),
             None => {}
         }
         drop(table);
@@ -399,8 +401,8 @@ impl ConnectedCallers {
     /// Extends the grace period for broken streams. Call this when the replica loses or regains its
     /// leader.
     ///
-    /// Callers that leave a leaderless replica may have to try every other one, so they get as long
-    /// to reconnect as if the replica had failed.
+    /// Callers that leave a leaderless replica may have to try every other replica, so they get as
+    /// long to reconnect as if this replica had failed.
     pub fn expect_reconnects(&self, now: Duration) {
         let mut table = self.lock();
         table.prune_broken(now);

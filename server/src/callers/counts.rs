@@ -40,15 +40,15 @@ impl CallerCounts {
     }
 
     pub fn add(&mut self, other: &CallerCounts) {
-        for (service, origin, more) in other.iter() {
-            self.update(service, origin, |count| count.saturating_add(more));
+        for (service, origin, other_count) in other.iter() {
+            self.update(service, origin, |count| count.saturating_add(other_count));
         }
     }
 
     /// Raises each count to the count in `other`, if that is higher.
     pub fn merge_max(&mut self, other: &CallerCounts) {
-        for (service, origin, least) in other.iter() {
-            self.update(service, origin, |count| count.max(least));
+        for (service, origin, other_count) in other.iter() {
+            self.update(service, origin, |count| count.max(other_count));
         }
     }
 

@@ -4,6 +4,8 @@
 //! is a loss whose replica is still unreachable. Each loss records the cluster-wide caller counts
 //! from just before it, and starts a timer for those callers to reconnect. This module performs no
 //! I/O.
+//!
+//! Times such as `now` are measured from replica startup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -54,12 +56,13 @@ struct Outage {
 /// Callers that are expected to reconnect.
 #[derive(Clone, Debug, Default)]
 struct ExpectedCallers {
+    /// When the reconnect timer last started.
     since: Duration,
     counts: CallerCounts,
 }
 
 impl ExpectedCallers {
-    fn loss(&self, now: Duration, replica: ReplicaId, cause: Cause) -> Loss {
+    fn to_loss(&self, now: Duration, replica: ReplicaId, cause: Cause) -> Loss {
         Loss {
             replica,
             cause,
@@ -85,7 +88,7 @@ impl LostCallers {
     /// timer.
     pub fn after_restart(local_id: ReplicaId, persisted: Vec<Loss>) -> LostCallers {
         let mut lost = LostCallers::new(local_id);
-        lost.record(
+        lost.record_loss(
             Duration::ZERO,
             local_id,
             Cause::Stopped,
@@ -104,7 +107,7 @@ impl LostCallers {
                 };
                 lost.outages.insert(loss.replica, outage);
             } else {
-                lost.record(Duration::ZERO, loss.replica, loss.cause, &loss.expected);
+                lost.record_loss(Duration::ZERO, loss.replica, loss.cause, &loss.expected);
             }
         }
         lost
@@ -122,8 +125,8 @@ impl LostCallers {
         quorum: &BTreeSet<ReplicaId>,
     ) {
         self.prune_expired(now);
-        self.count_shed(now);
-        self.find_outages(now, &results);
+        self.update_shed_counts(now);
+        self.start_outages(now, &results);
         self.update_outages(now, &results, quorum);
 
         if quorum.is_empty() {
@@ -158,22 +161,23 @@ impl LostCallers {
                     if outage.run.is_none_or(|old| old == *run) => {}
                 // The replica restarted, which disconnected its callers.
                 Some(PollResult::Running { .. }) => {
-                    self.record(now, replica, Cause::Stopped, &outage.expected.counts);
+                    self.record_loss(now, replica, Cause::Stopped, &outage.expected.counts);
                 }
                 // The replica was removed from the cluster.
                 None => {
                     let ExpectedCallers { since, counts } = outage.expected;
-                    self.record(since, replica, outage.cause, &counts);
+                    self.record_loss(since, replica, outage.cause, &counts);
                 }
                 Some(result) => {
-                    let has_ended =
+                    let has_just_exited =
                         outage.cause == Cause::Hung && matches!(result, PollResult::Stopped);
-                    if has_ended {
+                    if has_just_exited {
                         outage.cause = Cause::Stopped;
                     }
-                    // Restart the reconnect timer if the callers have only just noticed the loss,
-                    // have nowhere to reconnect, or may still be served by that replica.
-                    if has_ended || quorum.is_empty() || quorum.contains(&replica) {
+                    // Restart the reconnect timer if the hung replica has just exited (its callers
+                    // only notice now), if there is no quorum to reconnect to, or if the replica is
+                    // still in the quorum and may be serving its callers.
+                    if has_just_exited || quorum.is_empty() || quorum.contains(&replica) {
                         outage.expected.since = now;
                     }
                     self.outages.insert(replica, outage);
@@ -183,7 +187,7 @@ impl LostCallers {
     }
 
     /// Starts an outage for each replica that has stopped responding, restarted or been removed.
-    fn find_outages(&mut self, now: Duration, results: &BTreeMap<ReplicaId, PollResult>) {
+    fn start_outages(&mut self, now: Duration, results: &BTreeMap<ReplicaId, PollResult>) {
         let replicas: BTreeSet<ReplicaId> =
             results.keys().chain(self.running.keys()).copied().collect();
         for replica in replicas {
@@ -218,13 +222,13 @@ impl LostCallers {
 
     fn prune_expired(&mut self, now: Duration) {
         self.losses.retain(|(replica, cause), expected| {
-            !expected.loss(now, *replica, *cause).is_expired()
+            !expected.to_loss(now, *replica, *cause).is_expired()
         });
 
         for (replica, outage) in &mut self.outages {
             if outage
                 .expected
-                .loss(now, *replica, outage.cause)
+                .to_loss(now, *replica, outage.cause)
                 .is_expired()
             {
                 outage.expected.counts = CallerCounts::default();
@@ -235,7 +239,7 @@ impl LostCallers {
     /// While this replica is shedding callers, raises the expected counts to the cluster's peak.
     ///
     /// Using the peak counts each caller once, however often it retries and wherever it ends up.
-    fn count_shed(&mut self, now: Duration) {
+    fn update_shed_counts(&mut self, now: Duration) {
         for cause in [Cause::Shed, Cause::ShedXds] {
             let since = self
                 .losses
@@ -245,21 +249,21 @@ impl LostCallers {
                 continue;
             };
 
-            let mut most = CallerCounts::default();
+            let mut peak_counts = CallerCounts::default();
             for replica in self.running.values() {
-                most.add(&replica.counts);
+                peak_counts.add(&replica.counts);
             }
             for loss in self.losses(now) {
-                most.merge_max(&loss.expected);
+                peak_counts.merge_max(&loss.expected);
             }
-            self.record(since, self.local_id, cause, &most);
+            self.record_loss(since, self.local_id, cause, &peak_counts);
         }
     }
 
     /// Records that this replica is disconnecting or shedding callers. `counts` contains its local
     /// callers.
     pub fn record_local(&mut self, now: Duration, cause: Cause, counts: &CallerCounts) {
-        self.record(
+        self.record_loss(
             now,
             self.local_id,
             cause,
@@ -267,7 +271,13 @@ impl LostCallers {
         );
     }
 
-    fn record(&mut self, since: Duration, replica: ReplicaId, cause: Cause, counts: &CallerCounts) {
+    fn record_loss(
+        &mut self,
+        since: Duration,
+        replica: ReplicaId,
+        cause: Cause,
+        counts: &CallerCounts,
+    ) {
         let expected = self.losses.entry((replica, cause)).or_default();
         expected.since = expected.since.max(since);
         expected.counts.merge_max(counts);
@@ -302,7 +312,7 @@ impl LostCallers {
         let others = self
             .losses
             .iter()
-            .map(|((replica, cause), expected)| expected.loss(now, *replica, *cause));
+            .map(|((replica, cause), expected)| expected.to_loss(now, *replica, *cause));
         outages
             .chain(others)
             .filter(|loss| !loss.is_expired())
@@ -313,7 +323,7 @@ impl LostCallers {
     /// age is zero.
     pub fn outage(&self, now: Duration, replica: ReplicaId) -> Loss {
         let loss = match self.outages.get(&replica) {
-            Some(outage) => outage.expected.loss(now, replica, outage.cause),
+            Some(outage) => outage.expected.to_loss(now, replica, outage.cause),
             None => Loss {
                 replica,
                 cause: Cause::Hung,

@@ -62,7 +62,7 @@ impl Poller {
     /// connect.
     pub async fn run(self: Arc<Poller>, settles_at: Option<Instant>) {
         let mut ticks = ticks(HEARTBEAT_INTERVAL);
-        let mut parsed = ParsedCounts::new();
+        let mut parsed_counts = ParsedCounts::new();
         let mut table = self.peers.table();
         loop {
             ticks.tick().await;
@@ -72,38 +72,43 @@ impl Poller {
             // replica's last heartbeat.
             let counted_at = Instant::now();
             let (_, counts) = self.callers.counts();
-            let is_old = |peer: &PeerState| {
+            let awaits_heartbeat = |peer: &PeerState| {
                 peer.reach == Reachability::Responsive && peer.last_response_at < counted_at
             };
-            drop(table.wait_for(|table| !table.values().any(is_old)).await);
+            drop(
+                table
+                    .wait_for(|table| !table.values().any(awaits_heartbeat))
+                    .await,
+            );
 
-            let Some((results, mut quorum)) = self.results(counts, &mut parsed) else {
+            let Some((results, mut quorum)) = self.poll_results(counts, &mut parsed_counts) else {
                 continue;
             };
             // Callers can't connect yet, so pass an empty quorum to hold their reconnect timers.
             if settles_at.is_some_and(|at| Instant::now() < at) {
                 quorum.clear();
             }
-            self.lost().update(self.now(), results, &quorum);
+            self.lock_lost_callers()
+                .update(self.now(), results, &quorum);
         }
     }
 
     /// Returns each member's poll result and the combined quorum, or `None` if any member's first
     /// heartbeat is still pending.
-    fn results(
+    fn poll_results(
         &self,
         counts: CallerCounts,
-        parsed: &mut ParsedCounts,
+        parsed_counts: &mut ParsedCounts,
     ) -> Option<(BTreeMap<ReplicaId, PollResult>, BTreeSet<ReplicaId>)> {
         let table = self.peers.table().borrow().clone();
-        let others = self.peers.ids();
-        parsed.retain(|id, _| others.contains(id));
+        let peer_ids = self.peers.ids();
+        parsed_counts.retain(|id, _| peer_ids.contains(id));
 
         let run = self.run;
         let mut results =
             BTreeMap::from([(self.peers.local().id, PollResult::Running { run, counts })]);
         let mut quorum: BTreeSet<ReplicaId> = self.quorum().into_iter().collect();
-        for id in others {
+        for id in peer_ids {
             let peer = table.get(&id)?;
             let last = &peer.last;
             if peer.reach == Reachability::Responsive {
@@ -115,9 +120,9 @@ impl Poller {
                 Reachability::Exited => PollResult::Stopped,
                 Reachability::Responsive if last.is_stopping => PollResult::Stopped,
                 Reachability::Responsive => {
-                    let known = parsed.entry(id).or_default();
-                    if known.run != last.run || known.version != last.version {
-                        *known = PeerCounts {
+                    let cached = parsed_counts.entry(id).or_default();
+                    if cached.run != last.run || cached.version != last.version {
+                        *cached = PeerCounts {
                             run: last.run,
                             version: last.version,
                             counts: CallerCounts::from_messages(last.counts.clone()),
@@ -125,7 +130,7 @@ impl Poller {
                     }
                     PollResult::Running {
                         run: last.run,
-                        counts: known.counts.clone(),
+                        counts: cached.counts.clone(),
                     }
                 }
             };
@@ -163,17 +168,17 @@ impl Poller {
 
     /// Returns the peers that responded to the last heartbeat.
     pub fn running_peers(&self) -> Vec<ReplicaId> {
-        self.lost().running_peers()
+        self.lock_lost_callers().running_peers()
     }
 
     /// Returns the losses known to this replica.
     pub fn losses(&self) -> Vec<Loss> {
-        self.lost().losses(self.now())
+        self.lock_lost_callers().losses(self.now())
     }
 
     /// Returns the loss for a replica that just failed to respond.
     pub fn outage(&self, replica: ReplicaId) -> Loss {
-        self.lost().outage(self.now(), replica)
+        self.lock_lost_callers().outage(self.now(), replica)
     }
 
     /// Returns whether an unresponsive replica may have served callers in the last few seconds.
@@ -182,23 +187,23 @@ impl Poller {
     }
 
     /// Records all local callers as lost. Must be called before their streams are closed.
-    pub fn stopping(&self) {
+    pub fn record_shutdown(&self) {
         let (_, counts) = self.callers.counts();
-        self.lost()
+        self.lock_lost_callers()
             .record_local(self.now(), Cause::Stopped, &counts);
     }
 
     /// Records that the xDS port is closing. Must be called before the xDS streams are closed.
     pub fn on_xds_port_closing(&self) {
         let (_, counts) = self.callers.counts();
-        self.lost()
+        self.lock_lost_callers()
             .record_local(self.now(), Cause::XdsPortClosed, &counts);
     }
 
     /// Returns the losses to persist across a restart.
     pub fn losses_to_persist(&self) -> Vec<Loss> {
         // Clone the state to avoid holding the lock while summing many counts.
-        let lost = self.lost().clone();
+        let lost = self.lock_lost_callers().clone();
         let now = self.now();
         let (_, counts) = self.callers.counts();
         lost.losses_to_persist(now, &counts)
@@ -212,7 +217,7 @@ impl Poller {
     }
 
     /// Locks the state, first recording any recently shed callers so that no reader misses them.
-    fn lost(&self) -> MutexGuard<'_, LostCallers> {
+    fn lock_lost_callers(&self) -> MutexGuard<'_, LostCallers> {
         let mut lost = self.lost.lock();
         for (protocol, cause) in [
             (Protocol::Watch, Cause::Shed),

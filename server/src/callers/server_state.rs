@@ -22,14 +22,14 @@ pub struct ServerState {
 
 #[derive(Debug, Default)]
 struct Streams {
-    next: u64,
+    next_id: u64,
     notifiers: BTreeMap<u64, Arc<Notifier>>,
 }
 
 /// A stream's subscription to state changes. Dropping it unsubscribes.
 #[derive(Debug)]
 pub(crate) struct Subscription {
-    number: u64,
+    id: u64,
     server_state: Arc<ServerState>,
 }
 
@@ -75,29 +75,29 @@ impl ServerState {
 
     /// Wakes `notifier` when the state changes.
     pub(crate) fn subscribe(self: &Arc<ServerState>, notifier: &Arc<Notifier>) -> Subscription {
-        let mut streams = self.streams();
-        let number = streams.next;
-        streams.next += 1;
-        streams.notifiers.insert(number, Arc::clone(notifier));
+        let mut streams = self.lock_streams();
+        let id = streams.next_id;
+        streams.next_id += 1;
+        streams.notifiers.insert(id, Arc::clone(notifier));
         Subscription {
-            number,
+            id,
             server_state: Arc::clone(self),
         }
     }
 
     fn notify_all(&self) {
-        for notifier in self.streams().notifiers.values() {
+        for notifier in self.lock_streams().notifiers.values() {
             notifier.wake();
         }
     }
 
-    fn streams(&self) -> MutexGuard<'_, Streams> {
+    fn lock_streams(&self) -> MutexGuard<'_, Streams> {
         self.streams.lock()
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.server_state.streams().notifiers.remove(&self.number);
+        self.server_state.lock_streams().notifiers.remove(&self.id);
     }
 }

@@ -40,6 +40,7 @@ pub struct Loss {
     pub cause: Cause,
     /// Whether the reporting replica still can't reach the affected one.
     pub is_outage: bool,
+    /// How long the callers have had to reconnect.
     pub age: Duration,
     /// Caller counts before the loss. These are cluster-wide because callers may reconnect to any
     /// replica.
@@ -59,7 +60,7 @@ pub enum ReconnectCheck {
 impl Loss {
     /// Returns how much longer commands must wait regardless of caller counts.
     fn unconditional_wait(&self) -> Duration {
-        let time = match self.cause {
+        let window = match self.cause {
             Cause::XdsPortClosed => Duration::ZERO,
             Cause::Hung | Cause::Stopped | Cause::Shed | Cause::Unspecified => {
                 CLIENT_RECONNECT_WINDOW
@@ -68,17 +69,17 @@ impl Loss {
             // option is to wait out the full window.
             Cause::ShedXds => XDS_RECONNECT_WINDOW,
         };
-        time.saturating_sub(self.age)
+        window.saturating_sub(self.age)
     }
 
     /// Returns how much longer commands must wait if xDS callers are missing.
     fn conditional_wait(&self) -> Duration {
-        let time = match self.cause {
+        let window = match self.cause {
             Cause::Shed => CLIENT_RECONNECT_WINDOW,
             Cause::Stopped | Cause::XdsPortClosed | Cause::ShedXds => XDS_RECONNECT_WINDOW,
             Cause::Hung | Cause::Unspecified => XDS_HANG_DETECTION_WINDOW,
         };
-        time.saturating_sub(self.age)
+        window.saturating_sub(self.age)
     }
 
     pub fn is_expired(&self) -> bool {

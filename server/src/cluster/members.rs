@@ -196,7 +196,7 @@ where
 }
 
 /// Makes a membership change, returning `false` if it was already in effect.
-async fn change(
+async fn change_members(
     cluster: &Cluster,
     change: Change,
     actor: &str,
@@ -257,7 +257,7 @@ async fn add(
 
     let address = member.address.clone();
     let add = Change::Add { id, member };
-    let changed = change(&cluster, add, &request.actor, &request.reason, &identity).await?;
+    let changed = change_members(&cluster, add, &request.actor, &request.reason, &identity).await?;
     Ok(AddReplicaResponse {
         id: id.0,
         address,
@@ -357,7 +357,7 @@ async fn promote(
         id,
         replacing: ReplicaId::nonzero(request.replacing),
     };
-    let changed = change(
+    let changed = change_members(
         &cluster,
         promotion,
         &request.actor,
@@ -391,7 +391,7 @@ async fn remove(
         id,
         force: request.force,
     };
-    let changed = change(
+    let changed = change_members(
         &cluster,
         removal,
         &request.actor,
@@ -406,13 +406,14 @@ async fn remove(
     })
 }
 
-/// Rejects a delayed request to remove the member `id`, which may have been readmitted since.
+/// Rejects a delayed request to remove member `id` if the cluster has changed since
+/// `started_at_revision`, because the member may have been readmitted in the meantime.
 async fn check_not_superseded(
     cluster: &Cluster,
     id: ReplicaId,
-    started: Option<u64>,
+    started_at_revision: Option<u64>,
 ) -> Result<(), Status> {
-    let Some(started) = started else {
+    let Some(started_at_revision) = started_at_revision else {
         return Ok(());
     };
     cluster.raft.operator_read_barrier().await?;
@@ -421,7 +422,7 @@ async fn check_not_superseded(
     let registry = cluster.raft.registry();
     let has_changed = registry
         .cluster_changes()
-        .any(|change| change.revision.0 > started);
+        .any(|change| change.revision.0 > started_at_revision);
     if has_changed && members.membership.get(id).is_some() {
         let what = format!("remove replica {id}");
         return Err(ProposeError::Rejected(Rejection::Overtaken { description: what }).into());
@@ -434,17 +435,17 @@ async fn check_not_removed_since(
     cluster: &Cluster,
     verb: &str,
     id: ReplicaId,
-    started: Option<u64>,
+    started_at_revision: Option<u64>,
 ) -> Result<(), Status> {
-    let Some(started) = started else {
+    let Some(started_at_revision) = started_at_revision else {
         return Ok(());
     };
     cluster.raft.operator_read_barrier().await?;
 
     let registry = cluster.raft.registry();
-    let was_removed = registry
-        .cluster_changes()
-        .any(|change| change.revision.0 > started && change.removed_replica == Some(id));
+    let was_removed = registry.cluster_changes().any(|change| {
+        change.revision.0 > started_at_revision && change.removed_replica == Some(id)
+    });
     if was_removed {
         let description = format!("{verb} replica {id}");
         return Err(ProposeError::Rejected(Rejection::Overtaken { description }).into());

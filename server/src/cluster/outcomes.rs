@@ -42,7 +42,7 @@ pub(super) async fn compare(cluster: Arc<Cluster>) {
 fn outcomes_match(registry: &Registry, peer: &HeartbeatResponse) -> Option<bool> {
     let [latest, checkpoint] = registry
         .outcome_hashes()
-        .map(|(index, hash)| Some(*peer.outcome_hashes.get(&index)? == hash));
+        .map(|local| Some(*peer.outcome_hashes.get(&local.index)? == local.hash));
     latest.or(checkpoint.filter(|matches| !matches))
 }
 
@@ -75,7 +75,10 @@ mod tests {
             (1_023, "a", 1_024, Some(true)),
         ] {
             let peer = HeartbeatResponse {
-                outcome_hashes: replica(id, peer_index).outcome_hashes().into(),
+                outcome_hashes: replica(id, peer_index)
+                    .outcome_hashes()
+                    .map(|entry| (entry.index, entry.hash))
+                    .into(),
                 ..HeartbeatResponse::default()
             };
             assert_eq!(outcomes_match(&replica("a", local_index), &peer), expected);

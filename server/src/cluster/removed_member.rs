@@ -17,9 +17,10 @@ use crate::raft::removal::{RemovalConfirmations, RemovalNotice};
 use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::{Peers, identify_at};
 
-/// Polling intervals while leaderless and after learning of this replica's removal, respectively.
-/// The latter is short because other members learn of the removal within a heartbeat.
+/// How often to poll the other members while this replica has no leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How often to poll once this replica has applied its own removal. The other members learn of the
+/// removal within a heartbeat, so this interval is short.
 const REMOVED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Stops this replica once enough members confirm that it was removed.
@@ -35,11 +36,11 @@ pub(crate) async fn watch_for_removal(cluster: Arc<Cluster>) {
     while wait_for_possible_removal(&mut status, handle).await {
         for response in identify_all(&cluster.peers, &removal).await {
             if response.removed && response.cluster_id == handle.cluster_id() {
-                removal.add(notice(response), started.elapsed());
+                removal.record(to_removal_notice(response), started.elapsed());
             }
         }
         if removal.may_stop(started.elapsed()) {
-            handle.removed();
+            handle.stop_after_removal();
         }
 
         let interval = if status.borrow().removed {
@@ -82,7 +83,7 @@ async fn identify_all(peers: &Peers, removal: &RemovalConfirmations) -> Vec<Iden
     known.into_iter().chain(others).flatten().collect()
 }
 
-fn notice(response: IdentifyResponse) -> RemovalNotice {
+fn to_removal_notice(response: IdentifyResponse) -> RemovalNotice {
     RemovalNotice {
         from: ReplicaId(response.replica_id),
         applied: response.applied_index,

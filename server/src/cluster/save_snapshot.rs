@@ -33,7 +33,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Chunk size. Both ends apply a per-message timeout, so chunks must be small enough for slow
 /// links.
-const MESSAGE_BYTES: usize = 32 << 10;
+const CHUNK_BYTES: usize = 32 << 10;
 
 pub(crate) type SnapshotStream =
     Pin<Box<dyn Stream<Item = Result<SaveSnapshotResponse, Status>> + Send>>;
@@ -52,7 +52,7 @@ impl Cluster {
             ))
         })?;
 
-        let source = confirm(self, request.allow_stale).await?;
+        let source = confirm_up_to_date(self, request.allow_stale).await?;
         let registry = self.raft.registry();
         let members = Arc::clone(&self.raft.status().borrow().members);
         let header = SnapshotFileHeader {
@@ -76,7 +76,10 @@ impl Cluster {
 }
 
 /// Confirms with a quorum that the state is up to date.
-async fn confirm(cluster: &Cluster, allow_stale: bool) -> Result<SnapshotFileSource, Status> {
+async fn confirm_up_to_date(
+    cluster: &Cluster,
+    allow_stale: bool,
+) -> Result<SnapshotFileSource, Status> {
     if !allow_stale {
         cluster.raft.operator_read_barrier().await?;
         return Ok(SnapshotFileSource::Quorum);
@@ -107,7 +110,7 @@ fn stream_parts(
     end.checksum = checksum.finish();
 
     let split = |part: Bytes| -> Vec<Bytes> {
-        part.chunks(MESSAGE_BYTES)
+        part.chunks(CHUNK_BYTES)
             .map(|chunk| part.slice_ref(chunk))
             .collect()
     };

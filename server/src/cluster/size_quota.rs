@@ -53,7 +53,7 @@ impl Quota {
         let registry = registry();
         let service = registry.service(service);
         let is_known = service.is_some_and(|service| service.group(group).is_some());
-        if is_known || self.estimate(snapshot, &registry) < QUOTA_BYTES {
+        if is_known || self.estimate_bytes(snapshot, &registry) < QUOTA_BYTES {
             return None;
         }
 
@@ -66,23 +66,23 @@ impl Quota {
     }
 
     /// Returns the latest snapshot's size, scaled to the current record count.
-    fn estimate(&self, snapshot: SnapshotSize, registry: &Registry) -> u64 {
+    fn estimate_bytes(&self, snapshot: SnapshotSize, registry: &Registry) -> u64 {
         let records = registry
             .services()
             .map(|service| 1 + service.instances().len() + service.history().len())
             .sum::<usize>() as u64;
 
         let mut baseline = self.baseline.lock();
-        let before = match *baseline {
+        let baseline_records = match *baseline {
             Some(known) if known.snapshot_index == snapshot.index => known.records,
             _ => records,
         };
         *baseline = Some(Baseline {
             snapshot_index: snapshot.index,
-            records: before,
+            records: baseline_records,
         });
 
-        snapshot.bytes / before.max(1) * records
+        snapshot.bytes / baseline_records.max(1) * records
     }
 }
 

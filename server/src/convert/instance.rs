@@ -15,7 +15,7 @@ use trimtab_registry::revision::Revision;
 use trimtab_registry::text::{Identity, Reason};
 use trimtab_registry::timestamp::Timestamp;
 
-use super::route::reported_route;
+use super::route::parse_reported_route;
 
 pub(crate) fn instance(instance: &Instance) -> v1::Instance {
     let metadata: BTreeMap<String, String> = instance
@@ -56,7 +56,7 @@ pub(crate) fn lease_ref(key: &LeaseKey) -> v1::LeaseRef {
 }
 
 /// Converts a lease reference.
-pub(crate) fn lease_key(lease: &v1::LeaseRef) -> Result<LeaseKey, Invalid> {
+pub(crate) fn parse_lease_key(lease: &v1::LeaseRef) -> Result<LeaseKey, Invalid> {
     Ok(LeaseKey {
         service: ServiceName::parse(&lease.service)
             .map_err(|invalid| invalid.at("lease.service"))?,
@@ -70,21 +70,21 @@ pub(crate) fn lease_key(lease: &v1::LeaseRef) -> Result<LeaseKey, Invalid> {
 ///
 /// `tls_identity` is the client's identity if the instance serves TLS. The instance writer fills in
 /// the other fields that depend on authentication.
-pub(crate) fn register(
+pub(crate) fn parse_register(
     request: v1::RegisterRequest,
     tls_identity: Option<&str>,
     at: Timestamp,
 ) -> Result<RegisterBatch, Invalid> {
-    let service = new_service(&request.service)?;
+    let service = parse_new_service(&request.service)?;
     let Some(wire) = request.instance else {
         return Err(Invalid::new("instance", "", "must be set"));
     };
 
-    let first = batch_instance("instance", &wire.id, &wire.address, wire.status)?;
+    let first = parse_batch_instance("instance", &wire.id, &wire.address, wire.status)?;
     let others = request
         .others
         .iter()
-        .map(|other| batch_instance("others", &other.id, &other.address, other.status))
+        .map(|other| parse_batch_instance("others", &other.id, &other.address, other.status))
         .collect::<Result<Vec<_>, _>>()?;
 
     let spec = InstanceSpec {
@@ -110,11 +110,11 @@ pub(crate) fn register(
 
     let ttl = match request.ttl {
         None => Ttl::default(),
-        Some(ttl) => Ttl::from_millis(millis(&ttl))?,
+        Some(ttl) => Ttl::from_millis(to_millis(&ttl))?,
     };
     let known_route = request
         .known_route
-        .map(|route| reported_route(route, at))
+        .map(|route| parse_reported_route(route, at))
         .transpose()?;
 
     let first = Register {
@@ -133,7 +133,7 @@ pub(crate) fn register(
 /// Dots are rejected because callers address a group as `GROUP.SERVICE`, so a dotted name could
 /// capture another service's traffic. The DNS zone name `trimtab` is reserved so that
 /// `catalog.trimtab` can't be mistaken for a group.
-pub(crate) fn new_service(name: &str) -> Result<ServiceName, Invalid> {
+pub(crate) fn parse_new_service(name: &str) -> Result<ServiceName, Invalid> {
     let service = ServiceName::parse(name)?;
     let rule = match service.as_str() {
         "trimtab" => "must not be trimtab (reserved for the DNS zone)",
@@ -145,7 +145,7 @@ pub(crate) fn new_service(name: &str) -> Result<ServiceName, Invalid> {
 
 /// Converts the per-instance fields of a registration. Field paths in errors are prefixed with
 /// `parent`.
-fn batch_instance(
+fn parse_batch_instance(
     parent: &str,
     id: &str,
     address: &str,
@@ -172,14 +172,14 @@ fn batch_instance(
 }
 
 /// Converts a duration to milliseconds. Negative durations become 0, which fails TTL validation.
-fn millis(duration: &prost_types::Duration) -> u64 {
+fn to_millis(duration: &prost_types::Duration) -> u64 {
     trimtab_proto::duration::parse(duration).map_or(0, |duration| {
         u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
     })
 }
 
 /// Converts a status change.
-pub(crate) fn set_status(
+pub(crate) fn parse_set_status(
     request: &v1::SetStatusRequest,
     at: Timestamp,
 ) -> Result<SetStatus, Invalid> {
@@ -200,7 +200,7 @@ pub(crate) fn set_status(
     };
 
     Ok(SetStatus {
-        lease: lease_key(lease)?,
+        lease: parse_lease_key(lease)?,
         status,
         reason: Reason::shortened(&request.reason),
         sequence: request.sequence,

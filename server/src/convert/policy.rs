@@ -56,7 +56,7 @@ pub(super) fn parse(policy: v1::RoutePolicy) -> Result<RoutePolicy, Invalid> {
         subset_size: Count::new("policy.subset_size", policy.subset_size)?,
         slow_start: Span::from_millis(
             "policy.slow_start",
-            millis("policy.slow_start", policy.slow_start)?,
+            parse_millis("policy.slow_start", policy.slow_start)?,
         )?,
         outliers: parse_outliers(policy.outliers.unwrap_or_default())?,
     })
@@ -100,7 +100,7 @@ fn parse_outliers(wire: v1::OutlierPolicy) -> Result<OutlierPolicy, Invalid> {
     };
 
     let field = "policy.outliers.base_ejection";
-    let base_ejection = match millis(field, wire.base_ejection)? {
+    let base_ejection = match parse_millis(field, wire.base_ejection)? {
         0 => default.base_ejection,
         millis => BaseEjection::from_millis(field, millis)?,
     };
@@ -115,7 +115,7 @@ fn parse_outliers(wire: v1::OutlierPolicy) -> Result<OutlierPolicy, Invalid> {
 
 /// Converts a duration to milliseconds, rounding up so that only an unset or zero duration
 /// becomes 0.
-fn millis(field: &str, wire: Option<Duration>) -> Result<u64, Invalid> {
+fn parse_millis(field: &str, wire: Option<Duration>) -> Result<u64, Invalid> {
     let Some(wire) = wire else {
         return Ok(0);
     };

@@ -19,9 +19,9 @@ use trimtab_registry::timestamp::Timestamp;
 use trimtab_rollout::check_options;
 
 use super::duration;
-use super::route::change_options;
+use super::route::parse_change_options;
 
-pub(crate) fn start_rollout(
+pub(crate) fn parse_start_rollout(
     request: v1::StartRolloutRequest,
     identity: Identity,
     at: Timestamp,
@@ -37,11 +37,11 @@ pub(crate) fn start_rollout(
         canaries: canaries.collect::<Result<_, Invalid>>()?,
         plan: parse_plan(request.plan.unwrap_or_default())?,
         replace: request.replace,
-        change: change_options(request.options, identity, at)?,
+        change: parse_change_options(request.options, identity, at)?,
     })
 }
 
-pub(crate) fn update_rollout(
+pub(crate) fn parse_update_rollout(
     request: v1::UpdateRolloutRequest,
     identity: Identity,
     at: Timestamp,
@@ -52,7 +52,9 @@ pub(crate) fn update_rollout(
         v1::RolloutAction::Promote => Action::Promote,
         v1::RolloutAction::PromoteAll => Action::PromoteAll,
         v1::RolloutAction::Abort => Action::Abort,
-        v1::RolloutAction::Unspecified => return Err(unknown("action", request.action)),
+        v1::RolloutAction::Unspecified => {
+            return Err(unknown_value_error("action", request.action));
+        }
     };
 
     let service = ServiceName::parse(&request.service)?;
@@ -71,7 +73,7 @@ pub(crate) fn update_rollout(
         group,
         checked_step: request.checked_step,
         check_output: request.check_output.as_deref().map(printable_tail),
-        change: change_options(request.options, identity, at)?,
+        change: parse_change_options(request.options, identity, at)?,
     })
 }
 
@@ -81,12 +83,12 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
     let if_held = match v1::IfHeld::try_from(wire.if_held) {
         Ok(v1::IfHeld::Unspecified | v1::IfHeld::Hold) => IfHeld::Hold,
         Ok(v1::IfHeld::Rollback) => IfHeld::RollBack,
-        Err(_) => return Err(unknown("if_held", wire.if_held)),
+        Err(_) => return Err(unknown_value_error("if_held", wire.if_held)),
     };
     let if_no_data = match v1::IfNoData::try_from(wire.if_no_data) {
         Ok(v1::IfNoData::Unspecified | v1::IfNoData::Hold) => IfNoData::Hold,
         Ok(v1::IfNoData::Continue) => IfNoData::Continue,
-        Err(_) => return Err(unknown("if_no_data", wire.if_no_data)),
+        Err(_) => return Err(unknown_value_error("if_no_data", wire.if_no_data)),
     };
     if wire.is_bake {
         check_bake(&wire)?;
@@ -105,8 +107,8 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
     let plan = Plan {
         is_bake: wire.is_bake,
         steps,
-        step_seconds: seconds("step_time", wire.step_time)?.unwrap_or(default.step_seconds),
-        bake_seconds: seconds("bake", wire.bake)?.unwrap_or(default.bake_seconds),
+        step_seconds: parse_seconds("step_time", wire.step_time)?.unwrap_or(default.step_seconds),
+        bake_seconds: parse_seconds("bake", wire.bake)?.unwrap_or(default.bake_seconds),
         pause_at: wire.pause_at_basis_points,
         pause_for_checks: wire.pause_for_checks,
         thresholds: encode_rules("threshold", &wire.thresholds)?,
@@ -117,9 +119,9 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         queries: sorted_and_unique(wire.queries),
         allow_bypass: wire.allow_bypass,
         ignore: sorted_and_unique(encode_rules("ignore", &wire.ignore)?),
-        check_timeout_seconds: seconds("check_timeout", wire.check_timeout)?
+        check_timeout_seconds: parse_seconds("check_timeout", wire.check_timeout)?
             .unwrap_or(default.check_timeout_seconds),
-        teardown_after_seconds: seconds("teardown_after", wire.teardown_after)?,
+        teardown_after_seconds: parse_seconds("teardown_after", wire.teardown_after)?,
     };
 
     plan.check()?;
@@ -195,7 +197,7 @@ fn printable_tail(text: &str) -> String {
 }
 
 /// Converts a duration to whole seconds, rounded up.
-fn seconds(field: &str, wire: Option<prost_types::Duration>) -> Result<Option<u32>, Invalid> {
+fn parse_seconds(field: &str, wire: Option<prost_types::Duration>) -> Result<Option<u32>, Invalid> {
     let parse = |wire| {
         let time = trimtab_proto::duration::parse(&wire)
             .ok_or_else(|| Invalid::new(field, wire, "must not be negative"))?;
@@ -204,7 +206,7 @@ fn seconds(field: &str, wire: Option<prost_types::Duration>) -> Result<Option<u3
     wire.map(parse).transpose()
 }
 
-fn unknown(field: &str, number: i32) -> Invalid {
+fn unknown_value_error(field: &str, number: i32) -> Invalid {
     Invalid::new(
         field,
         number,

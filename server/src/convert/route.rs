@@ -59,7 +59,10 @@ pub(crate) fn known_route(cluster_id: u64, view: &ServiceView) -> v1::KnownRoute
 }
 
 /// Converts a route reported by an instance.
-pub(super) fn reported_route(known: v1::KnownRoute, at: Timestamp) -> Result<KnownRoute, Invalid> {
+pub(super) fn parse_reported_route(
+    known: v1::KnownRoute,
+    at: Timestamp,
+) -> Result<KnownRoute, Invalid> {
     let route = known.route.unwrap_or_default();
     let age = known.age.as_ref().and_then(trimtab_proto::duration::parse);
     let groups = |names: &[String], limit| -> Result<Vec<_>, _> {
@@ -79,7 +82,7 @@ pub(super) fn reported_route(known: v1::KnownRoute, at: Timestamp) -> Result<Kno
         cluster: known.cluster_id,
         revision: Revision(known.revision),
         received_at: at.saturating_sub(age.unwrap_or_default()),
-        weights: weights(&route.weights)?,
+        weights: parse_weights(&route.weights)?,
         policy: policy::parse(route.policy.unwrap_or_default())?,
         first_registration_at: known.first_registration.as_ref().map(parse_timestamp),
     })
@@ -177,7 +180,7 @@ fn revision(revision: Option<u64>) -> Option<Revision> {
 }
 
 /// Converts change options, attributing the change to the client's `identity`.
-pub(super) fn change_options(
+pub(super) fn parse_change_options(
     options: Option<v1::ChangeOptions>,
     identity: Identity,
     at: Timestamp,
@@ -196,19 +199,19 @@ pub(super) fn change_options(
     })
 }
 
-pub(crate) fn shift(
+pub(crate) fn parse_shift(
     request: v1::ShiftRequest,
     identity: Identity,
     at: Timestamp,
 ) -> Result<Shift, Invalid> {
-    let shifts = request.shifts.into_iter().map(service_shift);
+    let shifts = request.shifts.into_iter().map(parse_service_shift);
     Ok(Shift {
         shifts: shifts.collect::<Result<_, _>>()?,
-        change: change_options(request.options, identity, at)?,
+        change: parse_change_options(request.options, identity, at)?,
     })
 }
 
-pub(crate) fn forget(
+pub(crate) fn parse_forget(
     request: v1::ForgetRequest,
     identity: Identity,
     at: Timestamp,
@@ -216,14 +219,16 @@ pub(crate) fn forget(
     let services = request.services.iter().map(|name| ServiceName::parse(name));
     Ok(Forget {
         services: services.collect::<Result<_, _>>()?,
-        change: change_options(request.options, identity, at)?,
+        change: parse_change_options(request.options, identity, at)?,
     })
 }
 
-fn service_shift(wire: v1::ServiceShift) -> Result<ServiceShift, Invalid> {
+fn parse_service_shift(wire: v1::ServiceShift) -> Result<ServiceShift, Invalid> {
     let service = ServiceName::parse(&wire.service)?;
     let target = match wire.target {
-        Some(service_shift::Target::Weights(wire)) => Target::Weights(weights(&wire.weights)?),
+        Some(service_shift::Target::Weights(wire)) => {
+            Target::Weights(parse_weights(&wire.weights)?)
+        }
         Some(service_shift::Target::SwitchTo(group)) => {
             Target::SwitchTo(GroupName::parse(&group).map_err(|invalid| invalid.at("switch_to"))?)
         }
@@ -258,7 +263,7 @@ fn service_shift(wire: v1::ServiceShift) -> Result<ServiceShift, Invalid> {
 }
 
 /// Converts weights, omitting groups with zero weight.
-fn weights(wire: &[v1::GroupWeight]) -> Result<Weights, Invalid> {
+fn parse_weights(wire: &[v1::GroupWeight]) -> Result<Weights, Invalid> {
     let mut weights = Vec::with_capacity(wire.len());
     for weight in wire {
         let group =
@@ -270,7 +275,7 @@ fn weights(wire: &[v1::GroupWeight]) -> Result<Weights, Invalid> {
     Weights::new(weights)
 }
 
-pub(crate) fn rollback(
+pub(crate) fn parse_rollback(
     request: v1::RollbackRequest,
     identity: Identity,
     at: Timestamp,
@@ -278,18 +283,18 @@ pub(crate) fn rollback(
     let targets = request.targets.into_iter().map(|target| {
         Ok(RollbackTarget {
             service: ServiceName::parse(&target.service)?,
-            undo: undo(target.undo)?,
+            undo: parse_undo(target.undo)?,
             expected: revision(target.expected_route_revision),
         })
     });
 
     Ok(Rollback {
         targets: targets.collect::<Result<_, Invalid>>()?,
-        change: change_options(request.options, identity, at)?,
+        change: parse_change_options(request.options, identity, at)?,
     })
 }
 
-fn undo(wire: Option<rollback_target::Undo>) -> Result<Undo, Invalid> {
+fn parse_undo(wire: Option<rollback_target::Undo>) -> Result<Undo, Invalid> {
     Ok(match wire {
         None => Undo::Group(None),
         Some(rollback_target::Undo::Group(group)) => Undo::Group(Some(GroupName::parse(&group)?)),
@@ -301,7 +306,7 @@ fn undo(wire: Option<rollback_target::Undo>) -> Result<Undo, Invalid> {
     })
 }
 
-pub(crate) fn teardown(
+pub(crate) fn parse_teardown(
     request: v1::TeardownRequest,
     identity: Identity,
     at: Timestamp,
@@ -330,7 +335,7 @@ pub(crate) fn teardown(
         predecessors: !request.replaced_by.is_empty(),
         end_streams_after: end_streams_after.transpose()?.unwrap_or_default(),
         expected: revision(request.expected_route_revision),
-        change: change_options(request.options, identity, at)?,
+        change: parse_change_options(request.options, identity, at)?,
     })
 }
 
@@ -344,7 +349,7 @@ fn parse_duration(field: &str, wire: &prost_types::Duration) -> Result<Duration,
     Ok(Duration::from_millis(millis))
 }
 
-pub(crate) fn adjust(
+pub(crate) fn parse_adjust(
     request: v1::AdjustInstanceRequest,
     identity: Identity,
     at: Timestamp,
@@ -372,6 +377,6 @@ pub(crate) fn adjust(
         instance: InstanceId::parse(&request.instance_id)?,
         adjustment,
         expected: revision(request.expected_route_revision),
-        change: change_options(request.options, identity, at)?,
+        change: parse_change_options(request.options, identity, at)?,
     })
 }

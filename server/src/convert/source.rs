@@ -14,10 +14,10 @@ use trimtab_registry::text::{Identity, Reason};
 use trimtab_registry::timestamp::Timestamp;
 use trimtab_tls::roles::TRUST_DOMAIN;
 
-use super::instance::new_service;
-use super::route::{change_options, reported_route};
+use super::instance::parse_new_service;
+use super::route::{parse_change_options, parse_reported_route};
 
-pub(crate) fn synced_instance(
+pub(crate) fn parse_synced_instance(
     service: &ServiceName,
     wire: v1::SourceInstance,
 ) -> Result<SyncedInstance, Invalid> {
@@ -60,14 +60,14 @@ fn parse_exit(wire: &v1::ProcessExit) -> Option<Exit> {
 }
 
 /// Converts the service state that a source remembers from a lost cluster.
-pub(crate) fn reported_service(
+pub(crate) fn parse_reported_service(
     wire: v1::KnownService,
     at: Timestamp,
 ) -> Result<KnownService, Invalid> {
     let namespaces = wire.namespaces.iter().take(NAMESPACES_MAX);
     let retiring = wire.retiring_groups.iter().take(GROUPS_MAX);
     Ok(KnownService {
-        route: reported_route(wire.route.unwrap_or_default(), at)?,
+        route: parse_reported_route(wire.route.unwrap_or_default(), at)?,
         namespaces: namespaces
             .map(|name| Namespace::parse(name))
             .collect::<Result<_, _>>()?,
@@ -85,23 +85,23 @@ pub(crate) fn origin(origin: &Origin) -> v1::InstanceOrigin {
     }
 }
 
-pub(crate) fn allow_source(
+pub(crate) fn parse_allow_source(
     request: v1::AllowSourceRequest,
     identity: Identity,
     at: Timestamp,
 ) -> Result<AllowSource, Invalid> {
     Ok(AllowSource {
-        service: new_service(&request.service)?,
+        service: parse_new_service(&request.service)?,
         from: SourceNamespace {
             source: SourceName::parse(&request.source)?,
             namespace: Namespace::parse(&request.namespace)?,
         },
         deny: request.deny,
-        change: change_options(request.options, identity, at)?,
+        change: parse_change_options(request.options, identity, at)?,
     })
 }
 
-pub(crate) fn remove_source(
+pub(crate) fn parse_remove_source(
     request: v1::RemoveSourceRequest,
     identity: Identity,
     at: Timestamp,
@@ -114,6 +114,6 @@ pub(crate) fn remove_source(
     Ok(RemoveSource {
         namespace,
         source: SourceName::parse(&request.source)?,
-        change: change_options(request.options, identity, at)?,
+        change: parse_change_options(request.options, identity, at)?,
     })
 }

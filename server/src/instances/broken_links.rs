@@ -43,7 +43,7 @@ pub(super) async fn run(instances: Arc<Instances>, cluster: Arc<Cluster>, term: 
 
             let removals: Vec<SyncInstances> = registry
                 .services_for_source(&link)
-                .filter_map(|service| removal(service, &link, term))
+                .filter_map(|service| removal_command(service, &link, term))
                 .collect();
             for removal in removals {
                 let service = removal.service.clone();
@@ -60,7 +60,7 @@ pub(super) async fn run(instances: Arc<Instances>, cluster: Arc<Cluster>, term: 
 
 /// Returns the command that removes `link`'s instances from `service`, or `None` if there are none
 /// or the service can't be served locally.
-fn removal(service: &Service, link: &SourceName, term: u64) -> Option<SyncInstances> {
+fn removal_command(service: &Service, link: &SourceName, term: u64) -> Option<SyncInstances> {
     let remove: Vec<_> = service
         .instances()
         .filter(|instance| instance.is_from_source(link))

@@ -39,11 +39,11 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
         let checked = cluster.raft.read(move |registry| {
             // Each command is pinned to the current revision, so it can't cancel a drain that is
             // renewed in the meantime.
-            let undrain = |(service, instance)| registry.undrain(service, instance, now);
-            let due = deadlines.update(registry, elapsed).into_iter().map(undrain);
-            (deadlines, due.collect::<Vec<_>>())
+            let undrain = |(service, instance)| registry.undrain_command(service, instance, now);
+            let expired = deadlines.update(registry, elapsed).into_iter().map(undrain);
+            (deadlines, expired.collect::<Vec<_>>())
         });
-        let Ok((updated, due)) = checked.await else {
+        let Ok((updated, expired)) = checked.await else {
             return;
         };
         deadlines = updated;
@@ -51,7 +51,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
         if !cluster.raft.status().borrow().is_leader() {
             continue;
         }
-        for undrain in due {
+        for undrain in expired {
             let service = undrain.service.clone();
             let instance = undrain.instance.clone();
             let proposed = cluster.raft.propose(Command::AdjustInstance(undrain));
@@ -74,6 +74,7 @@ struct DrainDeadlines(HashMap<DrainKey, Duration>);
 struct DrainKey {
     service: ServiceName,
     instance: InstanceId,
+    /// When the drain started.
     at: Timestamp,
     until: Timestamp,
 }
@@ -91,20 +92,20 @@ impl DrainDeadlines {
 
     /// Syncs the deadlines with `registry` and returns the instances whose drain has expired.
     fn update(&mut self, registry: &Registry, now: Duration) -> Vec<(ServiceName, InstanceId)> {
-        let known = std::mem::take(&mut self.0);
-        let mut due = Vec::new();
+        let previous_deadlines = std::mem::take(&mut self.0);
+        let mut expired = Vec::new();
         for drain in drains(registry) {
             let length = drain.until.saturating_duration_since(drain.at);
-            let end = match known.get(&drain) {
-                Some(end) => *end,
+            let deadline = match previous_deadlines.get(&drain) {
+                Some(deadline) => *deadline,
                 None => now.saturating_add(length),
             };
-            if end <= now {
-                due.push((drain.service.clone(), drain.instance.clone()));
+            if deadline <= now {
+                expired.push((drain.service.clone(), drain.instance.clone()));
             }
-            self.0.insert(drain, end);
+            self.0.insert(drain, deadline);
         }
-        due
+        expired
     }
 }
 
@@ -152,7 +153,7 @@ mod tests {
         let instance = InstanceId::parse("i1").expect("is valid");
         let drain = AdjustInstance {
             adjustment: Adjustment::Drain(Some(Duration::from_millis(HOUR_MS))),
-            ..registry.undrain(service, instance, at)
+            ..registry.undrain_command(service, instance, at)
         };
         apply(registry, &Command::AdjustInstance(drain));
     }

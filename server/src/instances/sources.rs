@@ -29,6 +29,7 @@ pub struct SourceStreams(Mutex<Option<LeaderState>>);
 #[derive(Debug)]
 struct LeaderState {
     term: u64,
+    /// When this replica became the leader.
     since: Instant,
     next_id: u64,
     sources: BTreeMap<SourceName, Source>,
@@ -37,6 +38,7 @@ struct LeaderState {
 #[derive(Debug, Default)]
 struct Source {
     streams: BTreeMap<u64, Stream>,
+    /// The ID of the stream that may write.
     active: Option<u64>,
     /// When any of the source's streams last sent a healthy heartbeat.
     healthy_at: Option<Instant>,
@@ -50,6 +52,7 @@ struct Stream {
     process: String,
     last_seen: Instant,
     healthy_at: Option<Instant>,
+    /// The error in the latest heartbeat, or an empty string if the stream is healthy.
     problem: String,
     /// The watched namespaces, each with its read failure, if any.
     namespaces: BTreeMap<Namespace, Option<ReadFailure>>,
@@ -79,7 +82,7 @@ pub(crate) enum CloseReason {
 
 impl SourceStreams {
     /// Invalidates the streams from earlier terms.
-    pub(crate) fn role_changed(&self, now: Instant, status: &ConsensusStatus) {
+    pub(crate) fn on_role_changed(&self, now: Instant, status: &ConsensusStatus) {
         let term = (status.is_leader() && status.is_caught_up_leader).then_some(status.term);
         self.set_leader_term(now, term);
     }

@@ -73,6 +73,7 @@ pub(super) struct MonitorState {
 /// A service's load history beyond the last 10 seconds, and its firing request alarms.
 #[derive(Debug, Default)]
 pub(crate) struct EarlierRequests {
+    /// Load over the longer windows.
     pub(super) long: LongWindows,
     pub(super) firing: Vec<FiringAlarm>,
 }
@@ -128,7 +129,7 @@ impl Monitor {
             let registry = self.cluster.raft.registry();
             let period = {
                 let mut history = self.state.load.lock();
-                history.add(now, &poll);
+                history.record(now, &poll);
                 history.recent_history.track_switches(&registry, now);
                 history.period()
             };

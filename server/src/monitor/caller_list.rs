@@ -17,7 +17,7 @@ impl Monitor {
         let route_revision = self.callers.applied_view(service)?.route_revision.0;
         let services = std::slice::from_ref(service);
         let cluster = self.callers.ack_collector.collect(services).await;
-        let changes = self.stored(service).await.changes;
+        let changes = self.read_stored_state(service).await.changes;
 
         let _guard = self.describe_lock.lock().await;
         let acks = cluster.acks(services, route_revision);

@@ -1,4 +1,6 @@
 //! Reports on this replica's certificates and any client certificates that expire soon.
+//!
+//! Times are Unix timestamps in seconds.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -33,7 +35,7 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
         {
             let expiring = ExpiringCertificate {
                 ca_expires_first: true,
-                ..connection(&certificate.identity, expires_at)
+                ..single_connection_entry(&certificate.identity, expires_at)
             };
             add_local(&mut clients, expiring);
             continue;
@@ -45,7 +47,7 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
         {
             let expiring = ExpiringCertificate {
                 served_by,
-                ..connection(&certificate.identity, expires_at)
+                ..single_connection_entry(&certificate.identity, expires_at)
             };
             add_local(&mut clients, expiring);
         }
@@ -53,7 +55,7 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
     for (identity, expired_at) in credentials.expired_clients() {
         let expiring = ExpiringCertificate {
             rejected: true,
-            ..connection(&identity, expired_at)
+            ..single_connection_entry(&identity, expired_at)
         };
         add_local(&mut clients, expiring);
     }
@@ -73,7 +75,7 @@ pub(super) fn expiring_clients(replicas: &[ReplicaStatus]) -> Vec<ExpiringCertif
     let mut clients = Clients::new();
     let statuses = replicas.iter().flat_map(|replica| &replica.certificates);
     for client in statuses.flat_map(|status| &status.clients) {
-        add(&mut clients, client.clone());
+        merge_client(&mut clients, client.clone());
     }
 
     let mut clients: Vec<ExpiringCertificate> = clients.into_values().collect();
@@ -93,7 +95,7 @@ struct ClientKey {
     ca_expires_first: bool,
 }
 
-fn key(client: &ExpiringCertificate) -> ClientKey {
+fn client_key(client: &ExpiringCertificate) -> ClientKey {
     ClientKey {
         identity: client.identity.clone(),
         is_rejected: client.rejected,
@@ -102,7 +104,7 @@ fn key(client: &ExpiringCertificate) -> ClientKey {
     }
 }
 
-fn connection(identity: &Identity, expires_at: u64) -> ExpiringCertificate {
+fn single_connection_entry(identity: &Identity, expires_at: u64) -> ExpiringCertificate {
     ExpiringCertificate {
         identity: identity.to_string(),
         expires_at,
@@ -113,14 +115,14 @@ fn connection(identity: &Identity, expires_at: u64) -> ExpiringCertificate {
 
 /// Adds a connected or rejected client, unless that would exceed `IDENTITIES_MAX`.
 fn add_local(clients: &mut Clients, client: ExpiringCertificate) {
-    if clients.len() < IDENTITIES_MAX || clients.contains_key(&key(&client)) {
-        add(clients, client);
+    if clients.len() < IDENTITIES_MAX || clients.contains_key(&client_key(&client)) {
+        merge_client(clients, client);
     }
 }
 
 /// Merges `client` into its entry, summing connections and keeping the earliest expiration.
-fn add(clients: &mut Clients, client: ExpiringCertificate) {
-    match clients.entry(key(&client)) {
+fn merge_client(clients: &mut Clients, client: ExpiringCertificate) {
+    match clients.entry(client_key(&client)) {
         Entry::Occupied(mut known) => {
             let known = known.get_mut();
             known.connections = known.connections.saturating_add(client.connections);

@@ -32,10 +32,13 @@ pub(crate) fn list_local(monitor: &Monitor, plaintext_only: bool) -> ListOwnClie
     let connected = connections
         .clients()
         .into_iter()
-        .map(|client| message(&client))
+        .map(|client| describe_connected(&client))
         .filter(|client| !client.uses.is_empty());
-    let past = connections.past_clients().into_iter().map(past);
-    for client in connected.chain(past) {
+    let disconnected = connections
+        .past_clients()
+        .into_iter()
+        .map(describe_disconnected);
+    for client in connected.chain(disconnected) {
         if plaintext_only && !client.is_plaintext {
             continue;
         }
@@ -74,7 +77,7 @@ pub(crate) fn list_local(monitor: &Monitor, plaintext_only: bool) -> ListOwnClie
     }
 }
 
-fn message(client: &ClientConnection) -> ConnectedClient {
+fn describe_connected(client: &ClientConnection) -> ConnectedClient {
     let certificate = client.certificate.as_ref();
     ConnectedClient {
         identity: client
@@ -99,7 +102,9 @@ fn message(client: &ClientConnection) -> ConnectedClient {
 }
 
 /// Builds the entry for a plaintext client that has disconnected.
-fn past(((address, uses, user_agent), disconnected_at): (PastClient, u64)) -> ConnectedClient {
+fn describe_disconnected(
+    ((address, uses, user_agent), disconnected_at): (PastClient, u64),
+) -> ConnectedClient {
     ConnectedClient {
         address: address.to_string(),
         uses,
@@ -112,8 +117,8 @@ fn past(((address, uses, user_agent), disconnected_at): (PastClient, u64)) -> Co
 
 /// Lists the clients of every replica, noting any replicas that don't respond.
 pub(crate) async fn list_all(monitor: &Monitor, plaintext_only: bool) -> ListClientsResponse {
-    let others = monitor.cluster.peers.ids();
-    let requests = others.iter().map(|id| async move {
+    let peer_ids = monitor.cluster.peers.ids();
+    let requests = peer_ids.iter().map(|id| async move {
         let request = ListOwnClientsRequest { plaintext_only };
         let response = monitor
             .cluster

@@ -108,28 +108,31 @@ pub(super) fn describe(service: &ServiceFacts, facts: &Facts) -> DescribeRespons
 
     let description = match state {
         ServiceState::Routed(view) => {
-            let mut description = routed(view, facts.load.for_service(name), details, &callers);
+            let mut description =
+                describe_routed(view, facts.load.for_service(name), details, &callers);
             let stale_sources = &facts.replica_alarms.stale_sources;
             for from in facts.registry.allowed_in(name) {
                 if from.source.is_link() {
-                    description.alarms.extend(alarms::failover::broken(
-                        view,
-                        &from.source,
-                        stale_sources,
-                    ));
+                    description
+                        .alarms
+                        .extend(alarms::failover::unavailable_alarm(
+                            view,
+                            &from.source,
+                            stale_sources,
+                        ));
                 }
             }
             description
         }
         ServiceState::Unrouted { revision, groups } => {
-            unrouted(name, *revision, groups, &details.stored, &callers.count)
+            describe_unrouted(name, *revision, groups, &details.stored, &callers.count)
         }
     };
     service_health::summarize(description)
 }
 
 /// Describes a service that has a route.
-fn routed(
+fn describe_routed(
     view: &ServiceView,
     load: &ServiceLoad,
     details: &ServiceDetails,
@@ -141,7 +144,7 @@ fn routed(
         let load = loads.get(&Some(group.clone()));
         load.copied().unwrap_or_default()
     };
-    let is_settled = details.settles_within.is_zero();
+    let is_settled = details.time_until_settled.is_zero();
 
     let groups = group_statuses(view, load, details, load_of);
     let alarms = alarms::service::alarms(view, &groups, load, details, callers);
@@ -164,7 +167,7 @@ fn routed(
         callers: callers.count.callers as u32,
         callers_confirmed: callers.count.confirmed as u32,
         window: Some(convert::duration(details.window)),
-        settles_within: (!is_settled).then(|| convert::duration(details.settles_within)),
+        settles_within: (!is_settled).then(|| convert::duration(details.time_until_settled)),
         registers_within: details.settle_remaining.map(convert::duration),
         no_instance_requests: loads.get(&None).map_or(0, |load| load.requests),
         alarms,
@@ -183,7 +186,7 @@ fn group_statuses(
 ) -> Vec<GroupStatus> {
     let stored = &details.stored;
     let is_scraped = load.is_scraped();
-    let is_settled = details.settles_within.is_zero();
+    let is_settled = details.time_until_settled.is_zero();
     let tallies = tally_groups(view);
 
     // The observed share only includes requests routed by weight. Scraped metrics don't record how
@@ -192,7 +195,7 @@ fn group_statuses(
         if is_scraped {
             load_of(group).requests
         } else {
-            load.by_weight(&Some(group.clone()), |load| load.requests)
+            load.count_routed_by_weight(&Some(group.clone()), |load| load.requests)
         }
     };
     // Sum as `u128` to avoid overflow, since callers can report arbitrarily large counts.
@@ -233,7 +236,10 @@ fn group_statuses(
 fn tally_groups(view: &ServiceView) -> BTreeMap<&GroupName, Tally> {
     let mut tallies: BTreeMap<&GroupName, Tally> = BTreeMap::new();
     for instance in view.instances.iter() {
-        tallies.entry(instance.group()).or_default().count(instance);
+        tallies
+            .entry(instance.group())
+            .or_default()
+            .record(instance);
     }
     tallies
 }
@@ -245,7 +251,7 @@ fn basis_points(requests: u64, total_requests: u128) -> Option<u32> {
 }
 
 /// Describes a service that has no route because none of its instances has become ready yet.
-fn unrouted(
+fn describe_unrouted(
     name: &ServiceName,
     revision: u64,
     groups: &Tallies,
@@ -256,7 +262,7 @@ fn unrouted(
         gone_for: stored.gone.get(group).copied().map(convert::duration),
         ..group_status(group, GroupState::Dark, *tally, 0)
     });
-    let outage = (callers.callers > 0).then(|| alarms::route::never_ready(name.as_str()));
+    let outage = (callers.callers > 0).then(|| alarms::route::never_ready_alarm(name.as_str()));
     DescribeResponse {
         service: name.to_string(),
         revision,

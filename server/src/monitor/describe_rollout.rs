@@ -41,13 +41,13 @@ pub(crate) fn describe(
         .filter(|(_, canary)| only.is_none_or(|only| *only == canary.service));
     let targets = canaries.clone().map(|(index, canary)| RolloutTarget {
         analysis: checkpoint.services.get(index).and_then(analysis),
-        ..target(registry, canary)
+        ..describe_target(registry, canary)
     });
 
     let plan = &rollout.plan;
     let mut warnings = Vec::new();
     if rollout.is_live() {
-        warnings.extend(canaries.filter_map(|(_, canary)| few_instances(registry, canary)));
+        warnings.extend(canaries.filter_map(|(_, canary)| few_instances_warning(registry, canary)));
         warnings.extend(short_interval_warning(plan));
     }
 
@@ -55,7 +55,7 @@ pub(crate) fn describe(
     let step_time = |step| convert::duration(time(Step::new(plan, step).intervals));
     let teardown_in = time_until_teardown(rollout, time(checkpoint.elapsed_intervals));
 
-    let (cause, message) = explanation(rollout, &checkpoint);
+    let (cause, message) = explain_state(rollout, &checkpoint);
     v1::Rollout {
         id: rollout.id.0,
         state: convert::rollout_state(rollout.state).into(),
@@ -114,7 +114,7 @@ fn display_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> 
 /// Returns the cause and message that explain a rollout's state.
 ///
 /// Prefers the checkpoint's `waits_for`, which has fresher numbers than the replicated state.
-fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::RolloutCause, String) {
+fn explain_state(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::RolloutCause, String) {
     let cause = cause_to_wire(rollout.finding.cause);
     let message = &rollout.finding.message;
     let Some(waits_for) = &checkpoint.waits_for else {
@@ -135,8 +135,8 @@ fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Rollou
         State::Completed
             if rollout.can_step_back && waits_for.cause() != v1::RolloutCause::None =>
         {
-            // A hold overwrites the stored message with its own reason, so show only the fresher
-            // copy.
+            // If the causes match, the stored message was written by the hold and is just an older
+            // version of the checkpoint's message, so don't show both.
             if cause == waits_for.cause() {
                 return (cause, newer.clone());
             }
@@ -149,7 +149,7 @@ fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Rollou
     }
 }
 
-fn target(registry: &Registry, canary: &Canary) -> RolloutTarget {
+fn describe_target(registry: &Registry, canary: &Canary) -> RolloutTarget {
     let service = registry.service(&canary.service);
     RolloutTarget {
         service: canary.service.to_string(),
@@ -161,7 +161,7 @@ fn target(registry: &Registry, canary: &Canary) -> RolloutTarget {
     }
 }
 
-fn few_instances(registry: &Registry, canary: &Canary) -> Option<String> {
+fn few_instances_warning(registry: &Registry, canary: &Canary) -> Option<String> {
     let Canary { service, group, .. } = canary;
     let instances = registry.service(service)?.group(group)?.instances;
     (instances < RECOMMENDED_INSTANCES).then(|| {

@@ -320,7 +320,7 @@ impl Monitor {
     }
 
     /// Returns the replicated state that isn't part of the service's view.
-    pub(super) async fn stored(&self, service: &ServiceName) -> StoredState {
+    pub(super) async fn read_stored_state(&self, service: &ServiceName) -> StoredState {
         let name = service.clone();
         let now = wall_clock::now();
         let read = move |registry: &Registry| StoredState::read(registry, &name, now);

@@ -26,15 +26,17 @@ pub(crate) fn list<'a>(acks: &'a Acks, changes: &[(u64, Duration)]) -> Vec<Calle
     lagging
 }
 
-/// Returns the age of the first change after revision `confirmed`.
-pub(super) fn lag(confirmed: u64, changes: &[(u64, Duration)]) -> Option<Duration> {
+/// Returns the age of the first change after revision `acked_revision`.
+pub(super) fn lag(acked_revision: u64, changes: &[(u64, Duration)]) -> Option<Duration> {
     // A caller that hasn't acked anything yet is new rather than lagging.
-    if confirmed == 0 {
+    if acked_revision == 0 {
         return None;
     }
 
-    let missed = changes.iter().filter(|(at, _)| *at > confirmed);
-    let (_, age) = missed.min_by_key(|(at, _)| *at)?;
+    let missed = changes
+        .iter()
+        .filter(|(revision, _)| *revision > acked_revision);
+    let (_, age) = missed.min_by_key(|(revision, _)| *revision)?;
     Some(*age)
 }
 

@@ -80,13 +80,14 @@ pub(crate) enum Column {
 impl Column {
     fn compare(self, a: &DescribeResponse, b: &DescribeResponse) -> Ordering {
         let [a_totals, b_totals] = [a, b].map(|service| service.totals.unwrap_or_default());
-        let failed = |totals: ServiceTotals| totals.errors as f64 / totals.requests.max(1) as f64;
+        let error_rate =
+            |totals: ServiceTotals| totals.errors as f64 / totals.requests.max(1) as f64;
         match self {
             Self::Service => a.service.cmp(&b.service),
             Self::Ready => a_totals.ready.cmp(&b_totals.ready),
             Self::Callers => a.callers.cmp(&b.callers),
             Self::Requests => a_totals.requests.cmp(&b_totals.requests),
-            Self::Failed => failed(a_totals).total_cmp(&failed(b_totals)),
+            Self::Failed => error_rate(a_totals).total_cmp(&error_rate(b_totals)),
         }
     }
 }
@@ -120,14 +121,14 @@ impl Monitor {
 
         // A service stops showing a finished rollout once its route changes again, so hide those
         // rollouts from the overview too.
-        let current: HashSet<u64> = description
+        let visible_rollout_ids: HashSet<u64> = description
             .services
             .iter()
             .flat_map(|service| &service.rollout)
             .map(|rollout| rollout.id)
             .collect();
         let mut rollouts = self.recent_rollouts(ROLLOUTS_MAX).await;
-        rollouts.retain(|rollout| current.contains(&rollout.id));
+        rollouts.retain(|rollout| visible_rollout_ids.contains(&rollout.id));
 
         Ok(RegistryStatus {
             registry: self.cluster.raft.registry(),
@@ -164,7 +165,7 @@ impl RegistryStatus {
             .collect()
     }
 
-    fn has_instance_with(&self, service: &DescribeResponse, search: &str) -> bool {
+    fn has_matching_instance(&self, service: &DescribeResponse, search: &str) -> bool {
         if search.len() < INSTANCE_SEARCH_LEN_MIN {
             return false;
         }
@@ -205,7 +206,7 @@ impl RegistryStatus {
         let mut found: Vec<_> = visible
             .clone()
             .filter(|service| {
-                service.service.contains(&search) || self.has_instance_with(service, &search)
+                service.service.contains(&search) || self.has_matching_instance(service, &search)
             })
             .collect();
         if let Some(column) = selection.sort {

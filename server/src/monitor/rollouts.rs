@@ -56,14 +56,17 @@ impl Monitor {
                 )));
             }
         };
-        let found = found.map_err(|rejection| self.missing(rejection.into(), possibly_stale))?;
+        let found = found
+            .map_err(|rejection| self.unknown_rollout_error(rejection.into(), possibly_stale))?;
 
         let mut rollout = self
             .describe_rollouts(&registry, &[found], None)
             .await
             .pop();
 
-        // Commands that follow a rollout poll every second, which is too often to list all callers.
+        // The warning below requires listing every caller. Commands that follow a rollout poll it
+        // by ID every second, which is too often for that, so skip the warning until there's a
+        // verdict.
         let is_polled = |rollout: &v1::Rollout| {
             let has_verdict = matches!(
                 rollout.state(),
@@ -72,7 +75,7 @@ impl Monitor {
             matches!(request.key, Some(Key::Id(_))) && !has_verdict
         };
         if let Some(rollout) = rollout.as_mut().filter(|rollout| !is_polled(rollout)) {
-            self.warn_about_dns_callers(rollout).await;
+            self.warn_about_unreported_traffic(rollout).await;
         }
 
         Ok(GetRolloutResponse {
@@ -89,7 +92,7 @@ impl Monitor {
         let (registry, possibly_stale) = self.current_registry().await?;
         let rollouts = registry.rollouts();
         let mut listed: Vec<&Arc<Rollout>> = if request.service.is_empty() {
-            open_and_recent(&registry)
+            open_and_recent_rollouts(&registry)
         } else {
             let service = self.known_service(&registry, &request.service)?;
             rollouts.for_service(&service).collect()
@@ -105,7 +108,7 @@ impl Monitor {
     /// Returns up to `limit` live and recent rollouts from local state, newest first.
     pub(super) async fn recent_rollouts(&self, limit: usize) -> Vec<v1::Rollout> {
         let registry = self.cluster.raft.registry();
-        let mut listed = open_and_recent(&registry);
+        let mut listed = open_and_recent_rollouts(&registry);
         listed.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
         listed.truncate(limit);
         self.describe_rollouts(&registry, &listed, None).await
@@ -147,7 +150,7 @@ impl Monitor {
 
     /// Builds the error for an unknown rollout. A stale replica can't be sure that the rollout
     /// doesn't exist, so it returns `UNAVAILABLE`.
-    fn missing(&self, rejection: Rejection, possibly_stale: bool) -> Status {
+    fn unknown_rollout_error(&self, rejection: Rejection, possibly_stale: bool) -> Status {
         if !possibly_stale {
             return from_rejection(rejection);
         }
@@ -202,7 +205,7 @@ impl Monitor {
     /// instances don't expose metrics.
     ///
     /// The check is skipped if the replicas don't respond in time.
-    pub(crate) async fn warn_about_dns_callers(&self, rollout: &mut v1::Rollout) {
+    pub(crate) async fn warn_about_unreported_traffic(&self, rollout: &mut v1::Rollout) {
         let names = rollout.targets.iter().map(|target| target.service.parse());
         let services: Vec<ServiceName> = names.flatten().collect();
         let collect = self.callers.ack_collector.collect(&services);
@@ -242,7 +245,7 @@ pub(crate) fn local_checkpoints(monitor: &Monitor, ids: &[u64]) -> Checkpoints {
     ids.iter().filter_map(checkpoint).collect()
 }
 
-fn open_and_recent(registry: &Registry) -> Vec<&Arc<Rollout>> {
+fn open_and_recent_rollouts(registry: &Registry) -> Vec<&Arc<Rollout>> {
     let rollouts = registry.rollouts();
     let ended = rollouts.closed().take(ENDED_ROLLOUTS_MAX);
     rollouts.open().chain(ended).collect()

@@ -19,7 +19,7 @@ pub(crate) struct ServiceDetails {
     /// The window over which requests are counted.
     pub(crate) window: Duration,
     /// Time until the window no longer includes requests from before the latest route change.
-    pub(crate) settles_within: Duration,
+    pub(crate) time_until_settled: Duration,
     /// Time remaining for instances to re-register after a restore.
     pub(crate) settle_remaining: Option<Duration>,
     pub(crate) mass_expiries: Vec<MassExpiry>,
@@ -45,15 +45,15 @@ impl ServiceDetails {
         let now = monitor.cluster.started.elapsed();
         ServiceDetails {
             window: now.min(LOAD_WINDOW),
-            settles_within: monitor.callers.disruptions.settles_within(now, service),
+            time_until_settled: monitor.callers.disruptions.time_until_settled(now, service),
             settle_remaining: monitor.cluster.settle_remaining(),
             loss: monitor
                 .callers
                 .disruptions
-                .loss(now, service)
-                .map(|loss| (loss.capacity, now.saturating_sub(loss.at))),
+                .recent_capacity_loss(now, service)
+                .map(|loss| (loss.prior_capacity, now.saturating_sub(loss.at))),
             mass_expiries,
-            contested_ids: monitor.instances.keepalives.contested(service),
+            contested_ids: monitor.instances.keepalives.contested_ids(service),
             requests: monitor.earlier_requests(registry, service),
             stored,
             now: wall_clock::now(),

@@ -8,6 +8,9 @@ use trimtab_proto::v1::{DescribeResponse, GroupStatus, ServiceHealth, ServiceTot
 use crate::convert;
 use crate::monitor::alarms;
 
+/// Errors needed to mark a service without alarms as degraded, so that one failure isn't enough.
+const DEGRADED_ERRORS_MIN: u64 = 2;
+
 /// Fills in the fields derived from the service's groups, callers and alarms.
 pub(super) fn summarize(mut description: DescribeResponse) -> DescribeResponse {
     for alarm in &mut description.alarms {
@@ -54,7 +57,7 @@ fn health(description: &DescribeResponse) -> ServiceHealth {
     let ServiceTotals {
         requests, errors, ..
     } = description.totals.unwrap_or_default();
-    let mostly_fails = errors >= 2
+    let mostly_fails = errors >= DEGRADED_ERRORS_MIN
         && errors >= requests - errors.min(requests)
         && description.settles_within.is_none();
 

@@ -16,8 +16,8 @@ use crate::convert;
 use crate::monitor::alarms;
 use crate::monitor::describe_rollout;
 
-/// Maximum delay between a guessed route's timestamp, which is that of the first registration, and
-/// its actual creation.
+/// A guessed route is timestamped with the service's first registration, but may be created up to
+/// this much later.
 const GUESS_DELAY: Duration = Duration::from_secs(60);
 
 /// Service state that is shown to operators but not sent to callers.
@@ -27,6 +27,7 @@ pub(crate) struct StoredState {
     pub(crate) too_small: Vec<TooFewReady>,
     /// Addresses registered by more than one process.
     pub(crate) conflicts: Vec<AddressConflict>,
+    /// Registrations of an address already in use, where the registry can't verify the owner.
     pub(crate) claims: Vec<UnprovenClaim>,
     /// The revision and age of each route change, newest first.
     pub(crate) changes: Vec<(u64, Duration)>,
@@ -35,7 +36,7 @@ pub(crate) struct StoredState {
     /// Groups being torn down, including those that the view only shows as rolled back.
     pub(crate) retiring: Vec<GroupName>,
     /// See [`Registry::rollback_candidates`].
-    pub(crate) revocable: BTreeMap<GroupName, Option<TooFewReady>>,
+    pub(crate) rollback_candidates: BTreeMap<GroupName, Option<TooFewReady>>,
     pub(crate) has_sources: bool,
     /// Groups that have had a rolling update since the latest route change.
     pub(crate) updated_groups: Vec<String>,
@@ -91,8 +92,9 @@ impl StoredState {
             rollout_alarms: rollouts
                 .live(name)
                 .map(|rollout| alarms::rollout::alarms(rollout, service, now)),
-            bypass_alarm: newest.and_then(|rollout| alarms::rollout::bypass(rollout, service)),
-            revocable: registry.rollback_candidates(name),
+            bypass_alarm: newest
+                .and_then(|rollout| alarms::rollout::bypass_alarm(rollout, service)),
+            rollback_candidates: registry.rollback_candidates(name),
             has_sources: registry.has_owning_source(name),
             updated_groups: updates
                 .filter_map(|change| change.subject.clone())

@@ -36,6 +36,7 @@ struct Entries {
 
 #[derive(Debug)]
 struct Entry {
+    /// A sequence number that orders entries across all services.
     number: u64,
     at: Timestamp,
     kind: TimelineKind,
@@ -64,7 +65,7 @@ impl Timeline {
         self.expired_leases.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn applied(&self, now: Timestamp, events: &[Event]) {
+    pub(crate) fn on_applied(&self, now: Timestamp, events: &[Event]) {
         if !self.is_recording.load(Ordering::Relaxed) {
             return;
         }

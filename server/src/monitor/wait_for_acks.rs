@@ -38,11 +38,11 @@ impl Monitor {
     /// Streams ack progress on every change, and every second otherwise, until all callers have
     /// acked.
     ///
-    /// If set, `collections` limits how many streams collect acks concurrently.
+    /// If set, `collection_permits` limits how many streams collect acks concurrently.
     pub(crate) fn acks(
         self: &Arc<Self>,
         request: AcksRequest,
-        collections: Option<Arc<Semaphore>>,
+        collection_permits: Option<Arc<Semaphore>>,
     ) -> Result<impl Stream<Item = Result<AcksResponse, Status>> + Send + use<>, Status> {
         if request.services.is_empty() || request.services.len() > SERVICES_PER_CHANGE_MAX {
             return Err(from_invalid(Invalid::new(
@@ -63,10 +63,10 @@ impl Monitor {
             monitor: Arc::clone(self),
             services: services.into_iter().collect(),
             revision: request.revision,
-            collections,
-            opened: Instant::now(),
-            last: None,
-            ended: false,
+            collection_permits,
+            opened_at: Instant::now(),
+            last_sent: None,
+            is_finished: false,
         };
 
         // Compute each response in its own task, because the stream isn't polled while its client
@@ -74,7 +74,7 @@ impl Monitor {
         // replicas.
         Ok(stream::unfold(wait, |mut wait| async move {
             let next = tokio::spawn(async move {
-                let response = wait.next().await?;
+                let response = wait.next_response().await?;
                 Some((response, wait))
             });
             AbortOnDropHandle::new(next).await.ok()?
@@ -87,10 +87,10 @@ struct AckWait {
     monitor: Arc<Monitor>,
     services: Vec<ServiceName>,
     revision: u64,
-    collections: Option<Arc<Semaphore>>,
-    opened: Instant,
-    last: Option<SentResponse>,
-    ended: bool,
+    collection_permits: Option<Arc<Semaphore>>,
+    opened_at: Instant,
+    last_sent: Option<SentResponse>,
+    is_finished: bool,
 }
 
 struct SentResponse {
@@ -105,14 +105,15 @@ impl AckWait {
         let services = &self.services;
         let revision = self.revision;
 
-        let permit = async || self.collections.as_ref()?.acquire().await.ok();
-        let (_permit, waits_for) = match permit().now_or_never() {
+        let permit = async || self.collection_permits.as_ref()?.acquire().await.ok();
+        let (_permit, awaited_revision) = match permit().now_or_never() {
             Some(permit) => (permit, revision),
-            // Permits run out when, for example, hundreds of instances drain together. Holding one
-            // while waiting for slow callers would serialize those waits, so wait first and then
-            // collect with revision 0, which returns immediately.
+            // Permits run out when, for example, hundreds of instances drain together. If each
+            // stream held a permit while waiting for slow callers, the streams would wait one after
+            // another. Instead, wait without a permit and then collect with revision 0, which
+            // returns immediately.
             None => {
-                collector.confirmed(services, revision).await;
+                collector.wait_for_local_acks(services, revision).await;
                 (permit().await, 0)
             }
         };
@@ -120,7 +121,9 @@ impl AckWait {
         // Until this replica applies the change, it may not know every member and could miss their
         // callers, so it must not report completion.
         let is_behind = self.is_behind();
-        let callers = collector.collect_when(services, waits_for).await;
+        let callers = collector
+            .collect_after_acks(services, awaited_revision)
+            .await;
         let mut acks = callers.acks(services, revision);
         if is_behind {
             let reason_to_wait = "this replica has not applied the change yet";
@@ -146,7 +149,7 @@ impl AckWait {
             confirmed = response.confirmed,
             absent = response.absent,
             warnings = ?response.warnings,
-            waited_ms = self.opened.elapsed().as_millis(),
+            waited_ms = self.opened_at.elapsed().as_millis(),
             "{message}"
         );
     }
@@ -154,16 +157,16 @@ impl AckWait {
     /// Returns the next response, once progress changes or [`PROGRESS_INTERVAL`] elapses.
     ///
     /// The first response is sent unconditionally. Returns `None` after completion or an error.
-    async fn next(&mut self) -> Option<Result<AcksResponse, Status>> {
-        if self.ended {
+    async fn next_response(&mut self) -> Option<Result<AcksResponse, Status>> {
+        if self.is_finished {
             return None;
         }
 
         loop {
             // A partitioned replica would never see acks from callers that have moved to other
             // replicas.
-            if self.last.is_some() && self.monitor.callers.server_state.is_isolated() {
-                self.ended = true;
+            if self.last_sent.is_some() && self.monitor.callers.server_state.is_isolated() {
+                self.is_finished = true;
                 let reason = "the replica has no leader; try another replica";
                 return Some(Err(Status::unavailable(reason)));
             }
@@ -172,14 +175,14 @@ impl AckWait {
             let was_behind = self.is_behind();
             let acks = self.collect();
             let Some(mut acks) = self.monitor.cluster.stop.run_until_cancelled(acks).await else {
-                self.ended = true;
+                self.is_finished = true;
                 let reason = "the replica is shutting down; try another replica";
                 return Some(Err(Status::unavailable(reason)));
             };
 
-            let mut late_links = Vec::new();
-            if self.opened.elapsed() >= link::CONFIRM_TIMEOUT {
-                late_links = acks.drop_lagging_links();
+            let mut link_warnings = Vec::new();
+            if self.opened_at.elapsed() >= link::CONFIRM_TIMEOUT {
+                link_warnings = acks.drop_lagging_links();
             }
 
             let all_acked = acks.laggards.is_empty() && !was_behind;
@@ -189,25 +192,26 @@ impl AckWait {
                 POLL_INTERVAL
             };
 
-            let mut response = message(acks);
-            response.warnings.extend(late_links);
-            let is_due = match &self.last {
+            let mut response = into_response(acks);
+            response.warnings.extend(link_warnings);
+            let is_due = match &self.last_sent {
                 None => true,
-                Some(last) => {
-                    last.response != response || last.sent_at.elapsed() >= PROGRESS_INTERVAL
+                Some(last_sent) => {
+                    last_sent.response != response
+                        || last_sent.sent_at.elapsed() >= PROGRESS_INTERVAL
                 }
             };
             if is_due {
                 self.log_response(&response);
-                self.ended = response.complete;
-                self.last = Some(SentResponse {
+                self.is_finished = response.complete;
+                self.last_sent = Some(SentResponse {
                     response: response.clone(),
                     sent_at: Instant::now(),
                 });
                 return Some(Ok(response));
             }
 
-            let interval = interval.max(self.opened.elapsed() / POLL_BACKOFF_DIVISOR);
+            let interval = interval.max(self.opened_at.elapsed() / POLL_BACKOFF_DIVISOR);
             sleep_until(started + interval).await;
         }
     }
@@ -215,7 +219,7 @@ impl AckWait {
 
 /// Converts `acks` to a response, consuming it so that a waiting stream doesn't keep the full
 /// caller list in memory.
-fn message(acks: Acks) -> AcksResponse {
+fn into_response(acks: Acks) -> AcksResponse {
     let laggards = acks.laggards.iter().take(LAGGARDS_MAX);
     AcksResponse {
         callers: acks.callers as u32,
@@ -232,7 +236,7 @@ fn message(acks: Acks) -> AcksResponse {
             })
             .collect(),
         unreachable_replicas: acks.unreachable.iter().copied().map(u64::from).collect(),
-        complete: acks.complete(),
+        complete: acks.is_complete(),
         warnings: acks
             .warnings()
             .chain(acks.reasons_to_wait.iter().cloned())

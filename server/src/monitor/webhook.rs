@@ -48,9 +48,11 @@ struct Deliveries {
     alarms: AlarmQueue,
     /// In-flight deliveries, each of which returns its event's subject.
     tasks: JoinSet<String>,
-    busy: BTreeSet<String>,
-    /// The subject and revision of each queued rollout event whose loss has been logged.
-    warned: BTreeSet<(String, u64)>,
+    /// Subjects that have a delivery in flight.
+    busy_subjects: BTreeSet<String>,
+    /// The subject and revision of each queued rollout event that has already been logged as too
+    /// old or about to be displaced.
+    warned_events: BTreeSet<(String, u64)>,
 }
 
 /// Delivers events for the duration of one leader term.
@@ -71,7 +73,7 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
             deliveries.alarms.push(change, has_all_traffic);
         }
         for event in deliveries.next_events(monitor) {
-            deliveries.busy.insert(event.subject.clone());
+            deliveries.busy_subjects.insert(event.subject.clone());
             deliveries
                 .tasks
                 .spawn(deliver(monitor.clone(), sender.clone(), event));
@@ -94,20 +96,21 @@ impl Deliveries {
     /// Returns the next event for each subject that has no delivery in flight.
     fn next_events(&mut self, monitor: &Monitor) -> Vec<Event> {
         while let Some(subject) = self.tasks.try_join_next().and_then(propagate_panic) {
-            self.busy.remove(&subject);
+            self.busy_subjects.remove(&subject);
         }
 
         let mut events = match monitor.last_status() {
-            Some(status) => self
-                .alarms
-                .pop_due(status.at, status.all_alarms(), &self.busy),
+            Some(status) => {
+                self.alarms
+                    .pop_due(status.at, status.all_alarms(), &self.busy_subjects)
+            }
             None => Vec::new(),
         };
 
         let registry = monitor.cluster.raft.registry();
         let rollouts = registry.rollouts();
         let now = wall_clock::now();
-        let warned = std::mem::take(&mut self.warned);
+        let warned_events = std::mem::take(&mut self.warned_events);
         for rollout in rollouts.open().chain(rollouts.closed()) {
             let is_full = rollout.notifications.len() >= Notification::QUEUED_MAX;
             for (position, queued) in rollout.notifications.iter().enumerate() {
@@ -119,10 +122,10 @@ impl Deliveries {
                     break;
                 };
                 let key = (event::rollout_subject(rollout), queued.revision.0);
-                if !warned.contains(&key) {
+                if !warned_events.contains(&key) {
                     warn!(subject = %key.0, revision = key.1, "{problem}");
                 }
-                self.warned.insert(key);
+                self.warned_events.insert(key);
             }
 
             let next = rollout
@@ -130,7 +133,9 @@ impl Deliveries {
                 .iter()
                 .find(|notification| now < notification.at.saturating_add(AGE_MAX));
             if let Some(next) = next
-                && !self.busy.contains(&event::rollout_subject(rollout))
+                && !self
+                    .busy_subjects
+                    .contains(&event::rollout_subject(rollout))
             {
                 let cluster_id = monitor.cluster.raft.cluster_id();
                 events.push(Event::from_rollout(cluster_id, &registry, rollout, next));

@@ -43,7 +43,7 @@ pub(crate) struct Permit {
 struct Holders {
     next_id: u64,
     /// Each owner's permit holders, oldest first. Dropping a sender evicts its holder.
-    by_owner: HashMap<Owner, BTreeMap<u64, oneshot::Sender<()>>>,
+    permits_by_owner: HashMap<Owner, BTreeMap<u64, oneshot::Sender<()>>>,
 }
 
 impl EvictionPool {
@@ -67,7 +67,12 @@ impl EvictionPool {
     /// Only evicts if the victim would be left with at least as many permits as `owner`, which
     /// keeps clients from endlessly evicting each other.
     pub(super) async fn acquire_fair_share(&self, owner: Owner) -> Option<Permit> {
-        let held = self.holders.lock().by_owner.get(&owner).map(BTreeMap::len);
+        let held = self
+            .holders
+            .lock()
+            .permits_by_owner
+            .get(&owner)
+            .map(BTreeMap::len);
         let with_new = held.unwrap_or(0) + 1;
         self.acquire_evicting_above(owner, with_new).await
     }
@@ -80,13 +85,13 @@ impl EvictionPool {
     /// Returns the number of holders that haven't been evicted.
     pub(super) fn held(&self) -> usize {
         let holders = self.holders.lock();
-        holders.by_owner.values().map(BTreeMap::len).sum()
+        holders.permits_by_owner.values().map(BTreeMap::len).sum()
     }
 
-    async fn acquire_evicting_above(&self, owner: Owner, held: usize) -> Option<Permit> {
+    async fn acquire_evicting_above(&self, owner: Owner, threshold: usize) -> Option<Permit> {
         let permit = match Arc::clone(&self.permits).try_acquire_owned() {
             Ok(permit) => permit,
-            Err(_) if self.evict_above(held) => wait_for_evicted(&self.permits).await?,
+            Err(_) if self.evict_above(threshold) => wait_for_evicted(&self.permits).await?,
             Err(_) => return None,
         };
 
@@ -94,7 +99,7 @@ impl EvictionPool {
         let mut holders = self.holders.lock();
         let id = holders.next_id;
         holders.next_id += 1;
-        let owned = holders.by_owner.entry(owner.clone()).or_default();
+        let owned = holders.permits_by_owner.entry(owner.clone()).or_default();
         owned.insert(id, evict);
 
         Some(Permit {
@@ -106,12 +111,13 @@ impl EvictionPool {
         })
     }
 
-    /// Evicts the largest owner's oldest permit, provided that the owner has more than `held`.
-    fn evict_above(&self, held: usize) -> bool {
+    /// Evicts the oldest permit of the owner with the most permits, provided that this owner has
+    /// more than `threshold` permits. Returns whether a permit was evicted.
+    fn evict_above(&self, threshold: usize) -> bool {
         let mut holders = self.holders.lock();
-        let owners = holders.by_owner.values_mut();
+        let owners = holders.permits_by_owner.values_mut();
         let largest_owner = owners
-            .filter(|owned| owned.len() > held)
+            .filter(|owned| owned.len() > threshold)
             .max_by_key(|owned| (owned.len(), Reverse(owned.keys().next().copied())));
         largest_owner.and_then(BTreeMap::pop_first).is_some()
     }
@@ -133,11 +139,11 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let by_owner = &mut self.holders.lock().by_owner;
-        if let Some(owned) = by_owner.get_mut(&self.owner) {
+        let permits_by_owner = &mut self.holders.lock().permits_by_owner;
+        if let Some(owned) = permits_by_owner.get_mut(&self.owner) {
             owned.remove(&self.id);
             if owned.is_empty() {
-                by_owner.remove(&self.owner);
+                permits_by_owner.remove(&self.owner);
             }
         }
     }
@@ -187,7 +193,7 @@ mod tests {
             assert_eq!(evicted.expect("no panic"), expected);
         }
         drop(new);
-        assert!(pool.holders.lock().by_owner.is_empty());
+        assert!(pool.holders.lock().permits_by_owner.is_empty());
     }
 
     #[tokio::test(start_paused = true)]

@@ -55,7 +55,7 @@ pub(super) async fn handshake(
             debug!(%from, %error, "TLS handshake failed");
             // Only write an audit record if the rejected client's identity is known.
             let rejected = error.get_ref()?.downcast_ref::<RejectedClient>()?;
-            audit.request(|| ClientRequest {
+            audit.log_request(|| ClientRequest {
                 identity: rejected.identity.to_string(),
                 is_denied: true,
                 request: "connection".to_owned(),

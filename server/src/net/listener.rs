@@ -75,7 +75,7 @@ impl Acceptor {
     ) {
         // Drain the connections even if this future is dropped before `closing` fires.
         let draining = closing.child_token();
-        let _end = draining.clone().drop_guard();
+        let _drain_guard = draining.clone().drop_guard();
 
         let listener = Arc::new(Listener {
             acceptor: self,
@@ -110,7 +110,7 @@ impl Listener {
             // of file descriptors.
             let (socket, from) = axum::serve::Listener::accept(sockets).await;
             let Some(permits) = self.acquire(from).await else {
-                self.count(CloseReason::Limit);
+                self.record_close(CloseReason::Limit);
                 continue;
             };
 
@@ -127,7 +127,7 @@ impl Listener {
                 let opening = listener.open(socket, from, permits);
                 if let Some(Err(close)) = listener.http.draining.run_until_cancelled(opening).await
                 {
-                    listener.count(close);
+                    listener.record_close(close);
                 }
             };
             let span = debug_span!("connection", port = ?self.http.port, remote = %from);
@@ -272,10 +272,10 @@ impl Listener {
         if close != CloseReason::Certificate {
             connection.record_lost_callers();
         }
-        self.count(close);
+        self.record_close(close);
     }
 
-    fn count(&self, close: CloseReason) {
+    fn record_close(&self, close: CloseReason) {
         debug!(reason = ?close, "connection closed");
         self.acceptor.admission.rejections.count_close(close);
     }

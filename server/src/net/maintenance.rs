@@ -21,26 +21,26 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn close_expired_connections(net: Arc<Net>) {
     let tls = net.tls.as_deref();
     let loaded = || tls.map(|tls| tls.credentials.current());
-    let mut before = loaded();
+    let mut previous = loaded();
     loop {
-        let now = loaded();
-        if let (Some(before), Some(now)) = (&before, &now)
-            && !now.trusts_all_cas_of(before)
+        let current = loaded();
+        if let (Some(previous), Some(current)) = (&previous, &current)
+            && !current.trusts_all_cas_of(previous)
         {
             let clients = net.connections.clients();
-            let now = Arc::clone(now);
+            let current = Arc::clone(current);
             // Verifying thousands of certificates takes about a second, which is too long to block
             // a runtime thread.
             let _ = spawn_blocking(move || {
                 for client in &clients {
-                    if !client.is_accepted_by(&now) {
+                    if !client.is_accepted_by(&current) {
                         client.schedule_disconnect();
                     }
                 }
             })
             .await;
         }
-        before = now;
+        previous = current;
 
         net.connections.close_expired(credentials::now());
         sleep(EXPIRY_CHECK_INTERVAL).await;

@@ -17,12 +17,12 @@ use crate::net::admission::pressure_level::MemoryPressure;
 
 /// A timeout for writes to a socket that stays full.
 ///
-/// An HTTP/2 ping timeout can't close such a connection, because it first has to write a GOAWAY
-/// frame.
+/// When a ping times out, the HTTP/2 server writes a GOAWAY frame before closing the connection.
+/// That write would block as well, so the ping timeout alone isn't enough.
 #[derive(Debug)]
 pub(super) struct UnresponsiveTimeout {
     /// The deadline for the blocked write. Only set while the socket is full.
-    blocked: Option<Pin<Box<Sleep>>>,
+    write_deadline: Option<Pin<Box<Sleep>>>,
     last_read: Instant,
 }
 
@@ -47,7 +47,7 @@ pub(super) async fn wait_until_too_slow(connection: &Connection) {
 impl UnresponsiveTimeout {
     pub(super) fn new() -> Self {
         UnresponsiveTimeout {
-            blocked: None,
+            write_deadline: None,
             last_read: Instant::now(),
         }
     }
@@ -57,18 +57,18 @@ impl UnresponsiveTimeout {
     }
 
     /// Passes through the result of a write, or fails it if the socket has been full for too long.
-    pub(super) fn limit<T>(
+    pub(super) fn enforce<T>(
         &mut self,
         context: &mut Context<'_>,
         written: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if written.is_ready() {
-            self.blocked = None;
+            self.write_deadline = None;
             return written;
         }
         let new_timeout = || Box::pin(sleep(UNRESPONSIVE_TIMEOUT));
-        let blocked = self.blocked.get_or_insert_with(new_timeout);
-        ready!(blocked.as_mut().poll(context));
+        let write_deadline = self.write_deadline.get_or_insert_with(new_timeout);
+        ready!(write_deadline.as_mut().poll(context));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
@@ -76,9 +76,9 @@ impl UnresponsiveTimeout {
     /// they're inferred from the last read.
     pub(super) fn has_expired(&self) -> bool {
         let is_blocked = self
-            .blocked
+            .write_deadline
             .as_ref()
-            .is_some_and(|blocked| blocked.is_elapsed());
+            .is_some_and(|write_deadline| write_deadline.is_elapsed());
         is_blocked || self.last_read.elapsed() >= UNRESPONSIVE_TIMEOUT
     }
 }
@@ -109,7 +109,7 @@ mod tests {
         assert!(!is_disconnected().await);
         let _unread = connection
             .unsent
-            .count(vec![0; UNSENT_BYTES_MAX + 1].into());
+            .track(vec![0; UNSENT_BYTES_MAX + 1].into());
         assert!(is_disconnected().await);
         pressure.send_replace(MemoryPressure::High);
         assert!(!is_disconnected().await);

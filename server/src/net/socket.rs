@@ -30,7 +30,7 @@ pub(super) struct Socket<S> {
     flush: Flush,
     /// Buffers input until the first request has been read, and is `None` afterward.
     opening: Option<Opening>,
-    accepted: Instant,
+    accepted_at: Instant,
     /// The deadline for receiving the preface or the first request.
     deadline: Pin<Box<Sleep>>,
     unresponsive: UnresponsiveTimeout,
@@ -63,7 +63,7 @@ impl<S> Socket<S> {
             socket,
             flush: Flush::Idle,
             opening: Some(Opening::default()),
-            accepted: Instant::now(),
+            accepted_at: Instant::now(),
             deadline: Box::pin(sleep(PREFACE_TIMEOUT)),
             unresponsive: UnresponsiveTimeout::new(),
             rejections,
@@ -72,12 +72,12 @@ impl<S> Socket<S> {
 
     /// Returns whether to write now. If not, reschedules the task behind the other ready tasks.
     fn begin_write(&mut self, context: &Context<'_>) -> bool {
-        let due = self.flush != Flush::Idle;
+        let has_yielded = self.flush != Flush::Idle;
         self.flush = Flush::Writing;
-        if !due {
+        if !has_yielded {
             context.waker().wake_by_ref();
         }
-        due
+        has_yielded
     }
 }
 
@@ -103,7 +103,7 @@ impl<S: AsyncRead + Unpin> Socket<S> {
             if before == Progress::Connected && opening.progress() != before {
                 self.deadline
                     .as_mut()
-                    .reset(self.accepted + FIRST_REQUEST_TIMEOUT);
+                    .reset(self.accepted_at + FIRST_REQUEST_TIMEOUT);
             }
         }
         Poll::Ready(Ok(()))
@@ -147,7 +147,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
             return Poll::Pending;
         }
         let written = Pin::new(&mut self.socket).poll_write(context, bytes);
-        self.unresponsive.limit(context, written)
+        self.unresponsive.enforce(context, written)
     }
 
     fn poll_write_vectored(
@@ -159,7 +159,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
             return Poll::Pending;
         }
         let written = Pin::new(&mut self.socket).poll_write_vectored(context, bytes);
-        self.unresponsive.limit(context, written)
+        self.unresponsive.enforce(context, written)
     }
 
     /// Returns `false` until the first request, to make h2 coalesce small messages.
@@ -173,7 +173,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.socket).poll_flush(context);
-        ready!(self.unresponsive.limit(context, flushed))?;
+        ready!(self.unresponsive.enforce(context, flushed))?;
         if self.flush == Flush::Writing {
             self.flush = Flush::Flushed;
         }
@@ -182,7 +182,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let closed = Pin::new(&mut self.socket).poll_shutdown(context);
-        self.unresponsive.limit(context, closed)
+        self.unresponsive.enforce(context, closed)
     }
 }
 

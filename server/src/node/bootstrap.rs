@@ -128,7 +128,7 @@ async fn decide(
     initial: InitialCluster,
 ) -> Result<Decision, BootstrapError> {
     let rejoin = markers.rejoin_file();
-    let mut initial = match markers.members()? {
+    let mut initial = match markers.read_rejoin()? {
         Some(members) if matches!(initial, InitialCluster::New(_)) => {
             tracing::warn!(
                 "replica {} previously lost its data and is waiting to be readmitted by the \
@@ -196,8 +196,8 @@ async fn wait_for_former_cluster(
         .wait_for_contact(cluster_id(initial_members), wait)
         .await?;
 
-    // Ignore messages from another initial member. It just reported that it isn't in another
-    // cluster, so it must have sent them before losing its data.
+    // Every initial member has just reported that it isn't in another cluster. If the message came
+    // from an initial member, it was sent before that member lost its data and can be ignored.
     let is_initial_member = initial_members
         .get(&member.id)
         .is_some_and(|initial_member| initial_member.address == member.address);
@@ -262,10 +262,10 @@ async fn poll_until_decided(
             }
         };
 
-        // A cluster won't add a replica that advertises initial members, since that replica is
-        // about to create its own cluster, so omit them while waiting for admission. This is
-        // decided anew each round so that replicas can still create a cluster if they all lose
-        // their data in turn.
+        // A replica that advertises initial members is about to create its own cluster, so an
+        // existing cluster won't add it. Omit the initial members while waiting for admission. The
+        // response is rebuilt every round, so that replicas can still create a cluster if they all
+        // lose their data in turn.
         let mut response = identify_response(replica, initial);
         let waiting_for = match decision {
             Decision::Wait(waiting_for) => waiting_for,

@@ -47,7 +47,7 @@ impl EventDispatcher {
     }
 
     /// Discards load reports for deleted groups, and records drains and route changes.
-    fn update_reports(&self, registry: &Registry, name: &ServiceName, before: Revision) {
+    fn update_reports(&self, registry: &Registry, name: &ServiceName, previous_revision: Revision) {
         let service = registry.service(name);
         self.callers.reports.retain_groups(name, |called_group| {
             service.is_some_and(|service| match called_group {
@@ -57,14 +57,15 @@ impl EventDispatcher {
         });
 
         let now = self.started.elapsed();
-        let is_rerouted =
-            |service: &Service| service.history().len() > 1 && service.route_revision() > before;
+        let is_rerouted = |service: &Service| {
+            service.history().len() > 1 && service.route_revision() > previous_revision
+        };
         if service.is_some_and(is_rerouted) {
-            self.callers.disruptions.rerouted(now, name);
+            self.callers.disruptions.record_route_change(now, name);
         }
 
         let is_served = service.is_none_or(is_served);
-        self.callers.disruptions.served(now, name, is_served);
+        self.callers.disruptions.set_served(now, name, is_served);
         match service {
             Some(service) => self.callers.reports.update_drains(now, service, is_served),
             None => self.callers.reports.forget_drains(name),
@@ -105,7 +106,7 @@ impl EventDispatcher {
                 .sum();
             self.callers
                 .disruptions
-                .lost(self.started.elapsed(), name, capacity);
+                .record_capacity_loss(self.started.elapsed(), name, capacity);
         }
     }
 }
@@ -137,7 +138,7 @@ impl ApplyListener for EventDispatcher {
         }
 
         self.instances.lessor.lock().on_applied(events);
-        self.instances.keepalives.applied(registry, events);
+        self.instances.keepalives.on_applied(registry, events);
 
         // Publish each service only once, even if several commands changed it.
         let mut changed: Vec<&ServiceName> = events
@@ -153,23 +154,24 @@ impl ApplyListener for EventDispatcher {
             .views
             .publish(registry, changed.iter().copied());
 
-        self.audit.applied(registry, events);
-        self.instances.keepalives.published(registry, &changed);
+        self.audit.log_applied(registry, events);
+        self.instances.keepalives.on_published(registry, &changed);
 
-        let before = std::mem::replace(&mut self.published, registry.applied().revision());
+        let previous_revision =
+            std::mem::replace(&mut self.published, registry.applied().revision());
         for service in changed {
-            self.update_reports(registry, service, before);
+            self.update_reports(registry, service, previous_revision);
         }
 
         self.record_losses(registry, events);
-        self.timeline.applied(wall_clock::now(), events);
+        self.timeline.on_applied(wall_clock::now(), events);
     }
 
     fn restored(&mut self, registry: &Registry) {
         self.apply_revocations(registry);
-        self.audit.restored(registry);
-        self.instances.lessor.lock().restored(registry);
-        self.instances.keepalives.restored(registry);
+        self.audit.log_restored(registry);
+        self.instances.lessor.lock().on_restored(registry);
+        self.instances.keepalives.on_restored(registry);
         self.callers.views.replace(registry);
         self.published = registry.applied().revision();
 
@@ -182,8 +184,10 @@ impl ApplyListener for EventDispatcher {
     }
 
     fn role_changed(&mut self, status: &ConsensusStatus) {
-        self.instances.lessor.role_changed(status);
-        self.instances.keepalives.role_changed();
-        self.instances.sources.role_changed(Instant::now(), status);
+        self.instances.lessor.on_role_changed(status);
+        self.instances.keepalives.on_role_changed();
+        self.instances
+            .sources
+            .on_role_changed(Instant::now(), status);
     }
 }

@@ -86,10 +86,10 @@ impl Ports {
         closing: CancellationToken,
     ) -> JoinHandle<()> {
         if let Some(xds) = self.xds {
-            tasks.self_stopping("xds", xds.run(self.acceptor.clone(), components.clone()));
+            tasks.spawn_self_stopping("xds", xds.run(self.acceptor.clone(), components.clone()));
         }
         if let Some(dns) = self.dns {
-            tasks.self_stopping(
+            tasks.spawn_self_stopping(
                 "dns",
                 dns.serve(
                     components.clone(),
@@ -98,7 +98,7 @@ impl Ports {
             );
         }
         if let Some(eureka) = self.eureka {
-            tasks.self_stopping(
+            tasks.spawn_self_stopping(
                 "eureka",
                 eureka.run(self.acceptor.clone(), components.clone()),
             );
@@ -123,7 +123,7 @@ impl Ports {
                 .address
                 .rsplit_once(':');
             hosts.extend(advertised.map(|(host, _)| host.to_owned()));
-            tasks.self_stopping(
+            tasks.spawn_self_stopping(
                 "http",
                 http.serve(routes::http_port(api.clone(), metrics, hosts)),
             );

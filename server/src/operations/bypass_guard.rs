@@ -80,13 +80,13 @@ impl Operations {
         .await;
 
         let mut requests = Table::default();
-        let mut seconds = 0.0;
+        let mut instance_seconds = 0.0;
         let mut warning = None;
         for (instance, result) in instances.iter().zip(results) {
             match result {
                 Ok(served) => {
                     requests.merge(&served);
-                    seconds += SAMPLE_WINDOW.as_secs_f64();
+                    instance_seconds += SAMPLE_WINDOW.as_secs_f64();
                 }
                 Err(reason) => {
                     warning = Some(format!(
@@ -98,7 +98,7 @@ impl Operations {
             }
         }
 
-        if probes::unexplained(&requests, seconds) > 0.0 {
+        if probes::non_probe_requests(&requests, instance_seconds) > 0.0 {
             return Err(StillServing {
                 service: service.clone(),
                 group: group.clone(),

@@ -41,8 +41,8 @@ impl Operations {
         request: ShiftRequest,
     ) -> Result<ShiftResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command =
-            convert::shift(request, client.identity(), wall_clock::now()).map_err(from_invalid)?;
+        let command = convert::parse_shift(request, client.identity(), wall_clock::now())
+            .map_err(from_invalid)?;
         for shift in &command.shifts {
             debug!(
                 service = %shift.service,
@@ -53,15 +53,15 @@ impl Operations {
             );
         }
 
-        let (failures, mut notes) = self.check_error_rates(&client, &command).await?;
-        debug!(objection = failures.as_deref(), "error rate guard checked");
+        let (rejection, mut notes) = self.check_error_rates(&client, &command).await?;
+        debug!(objection = rejection.as_deref(), "error rate guard checked");
         for shift in &command.shifts {
             notes.extend(self.instances.imported.lock().warning(&shift.service));
         }
-        if let Some(failures) = &failures
+        if let Some(rejection) = &rejection
             && !command.change.force
         {
-            return Err(forceable_rejection(Reason::Rejected, failures.clone()));
+            return Err(forceable_rejection(Reason::Rejected, rejection.clone()));
         }
 
         let outcome = self
@@ -71,13 +71,13 @@ impl Operations {
             return Err(unexpected_outcome(&outcome));
         };
 
-        let (revision, changes) = routed(&outcome);
+        let (revision, changes) = revision_and_changes(&outcome);
         if changes.is_empty() {
             // No route has changed, so there is nothing to warn about.
             notes.clear();
         }
         let unsupported = self.unsupported_setting_warnings(&outcome).await;
-        let guard_warnings = failures.into_iter().chain(notes).chain(unsupported);
+        let guard_warnings = rejection.into_iter().chain(notes).chain(unsupported);
         Ok(ShiftResponse {
             revision,
             changes,
@@ -93,7 +93,7 @@ impl Operations {
         request: RollbackRequest,
     ) -> Result<RollbackResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::rollback(request, client.identity(), wall_clock::now())
+        let command = convert::parse_rollback(request, client.identity(), wall_clock::now())
             .map_err(from_invalid)?;
         for target in &command.targets {
             debug!(service = %target.service, undo = ?target.undo, dry_run, "rollback requested");
@@ -111,14 +111,15 @@ impl Operations {
             return Err(unexpected_outcome(&outcome));
         };
 
-        let mut warnings = error_rate_guard::worse_controls(&before, &outcome.changes);
+        let mut warnings = error_rate_guard::worse_control_warnings(&before, &outcome.changes);
         if warnings.is_empty()
             && let Some(status) = status
         {
-            warnings = error_rate_guard::failing_targets(&status.services, &outcome.changes);
+            warnings =
+                error_rate_guard::failing_target_warnings(&status.services, &outcome.changes);
         }
 
-        let (revision, changes) = routed(&outcome);
+        let (revision, changes) = revision_and_changes(&outcome);
         Ok(RollbackResponse {
             revision,
             changes,
@@ -142,7 +143,7 @@ impl Operations {
             None => None,
         };
         let ignores_alarms = request.ignore_alarms;
-        let mut command = convert::teardown(request, client.identity(), wall_clock::now())
+        let mut command = convert::parse_teardown(request, client.identity(), wall_clock::now())
             .map_err(from_invalid)?;
         debug!(
             service = %command.service,
@@ -164,25 +165,25 @@ impl Operations {
         let mut notes = Vec::new();
         let mut eureka_instances = 0;
         for group in groups {
-            let mut single = Teardown {
+            let mut group_teardown = Teardown {
                 group: group.clone(),
                 predecessors: false,
                 ..command.clone()
             };
             let warnings = self
-                .guard_teardown(&mut single, idle_for, ignores_alarms)
+                .guard_teardown(&mut group_teardown, idle_for, ignores_alarms)
                 .await
                 .inspect_err(|status| debug!(reason = status.message(), "teardown rejected"))?;
-            debug!(service = %single.service, group = %single.group, "teardown guards passed");
+            debug!(service = %group_teardown.service, group = %group_teardown.group, "teardown guards passed");
             notes.extend(warnings);
-            command.expected = single.expected;
+            command.expected = group_teardown.expected;
 
-            let count = self.count_eureka_instances(&single);
+            let count = self.count_eureka_instances(&group_teardown);
             if count > 0 {
                 eureka_instances += count;
                 notes.push(format!(
                     "Eureka instances can't be stopped remotely; stop the {count} in {} manually",
-                    single.group
+                    group_teardown.group
                 ));
             }
         }
@@ -219,8 +220,8 @@ impl Operations {
         request: AdjustInstanceRequest,
     ) -> Result<AdjustInstanceResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command =
-            convert::adjust(request, client.identity(), wall_clock::now()).map_err(from_invalid)?;
+        let command = convert::parse_adjust(request, client.identity(), wall_clock::now())
+            .map_err(from_invalid)?;
 
         match self
             .execute_as(&client, Command::AdjustInstance(command), dry_run)
@@ -247,8 +248,8 @@ impl Operations {
         request: ForgetRequest,
     ) -> Result<ForgetResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command =
-            convert::forget(request, client.identity(), wall_clock::now()).map_err(from_invalid)?;
+        let command = convert::parse_forget(request, client.identity(), wall_clock::now())
+            .map_err(from_invalid)?;
 
         match self
             .execute_as(&client, Command::Forget(command), dry_run)
@@ -317,24 +318,29 @@ impl Operations {
                 continue;
             };
 
-            let earlier = self.monitor.earlier_requests(&registry, name);
+            let earlier_requests = self.monitor.earlier_requests(&registry, name);
             let now = self.cluster.started.elapsed();
-            let is_settled = self.callers.disruptions.settles_within(now, name).is_zero();
-            if error_rate_guard::has_findings(&earlier.evidence(
+            let is_settled = self
+                .callers
+                .disruptions
+                .time_until_settled(now, name)
+                .is_zero();
+            if error_rate_guard::has_findings(&earlier_requests.evidence(
                 &view,
                 load.for_service(name),
                 is_settled,
             )) {
-                with_findings.insert(name, (view, earlier, is_settled));
+                with_findings.insert(name, (view, earlier_requests, is_settled));
             }
         }
         if with_findings.is_empty() {
             return Ok((None, warnings));
         }
 
-        // A request for an even share doesn't specify weights, so do a dry run to compute them,
-        // which also detects retried requests. `force` skips the other guards, which still apply to
-        // the real command.
+        // The guard needs the resulting weights, which a request for an even share doesn't specify.
+        // A dry run computes them, and also reveals whether this is a retry of a shift that was
+        // already applied. Force the dry run to skip the other guards, which still apply to the
+        // real command.
         let mut plan = shift.clone();
         plan.change.force = true;
         let changes = match self.execute_as(client, Command::Shift(plan), true).await? {
@@ -342,19 +348,19 @@ impl Operations {
             _ => return Ok((None, warnings)),
         };
 
-        let mut failures = None;
+        let mut rejection = None;
         for change in changes.iter() {
             let name = &change.service;
-            if let Some((view, earlier, is_settled)) = with_findings.get(name)
+            if let Some((view, earlier_requests, is_settled)) = with_findings.get(name)
                 && let Some(service) = registry.service(name)
             {
-                let evidence = earlier.evidence(view, load.for_service(name), *is_settled);
+                let evidence = earlier_requests.evidence(view, load.for_service(name), *is_settled);
                 let result = error_rate_guard::check(change, service, &evidence);
-                failures = failures.or(result.rejection);
+                rejection = rejection.or(result.rejection);
                 warnings.extend(result.warnings);
             }
         }
-        Ok((failures, warnings))
+        Ok((rejection, warnings))
     }
 
     /// Returns warnings for the changed settings that connected callers don't support.
@@ -431,12 +437,12 @@ impl Operations {
 
         let end_streams_after = teardown.end_streams_after;
         let registry = self.cluster.raft.registry();
-        let changed = registry
+        let route_changed_at = registry
             .service(&teardown.service)
             .and_then(|service| service.history().next())
             .map_or(Timestamp::UNIX_EPOCH, |change| change.at);
         let guard = TeardownCheck {
-            route_age: wall_clock::now().saturating_duration_since(changed),
+            route_age: wall_clock::now().saturating_duration_since(route_changed_at),
             service: &teardown.service,
             group: &teardown.group,
             route_revision: route_revision.0,
@@ -516,7 +522,7 @@ fn log_routes(routed: &RouteUpdate) {
 }
 
 /// Converts a route update to the revision and changes for a response.
-pub(super) fn routed(routed: &RouteUpdate) -> (u64, Vec<RouteChange>) {
+pub(super) fn revision_and_changes(routed: &RouteUpdate) -> (u64, Vec<RouteChange>) {
     let changes = routed
         .changes
         .iter()

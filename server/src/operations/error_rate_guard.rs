@@ -47,7 +47,7 @@ pub(crate) fn check(
     let groups = |predicate: fn(i64) -> bool| {
         let names = service.groups().map(|group| group.name.clone());
         names
-            .filter(|group| predicate(gain(change, group)))
+            .filter(|group| predicate(weight_delta(change, group)))
             .collect()
     };
 
@@ -59,7 +59,7 @@ pub(crate) fn check(
         let Some(group) = finding
             .subject
             .group()
-            .filter(|group| gain(change, group) > 0)
+            .filter(|group| weight_delta(change, group) > 0)
         else {
             continue;
         };
@@ -95,7 +95,10 @@ fn should_reject(finding: &Finding, group: &GroupName, service: &Service) -> boo
 /// Warns about moving traffic off a canary when analysis found that the control is worse.
 ///
 /// This never blocks a rollback, because the operator may have more context.
-pub(crate) fn worse_controls(before: &Registry, changes: &[Arc<RouteChange>]) -> Vec<String> {
+pub(crate) fn worse_control_warnings(
+    before: &Registry,
+    changes: &[Arc<RouteChange>],
+) -> Vec<String> {
     let warnings = changes.iter().filter_map(|change| {
         let newest = before.rollouts().for_service(&change.service).next();
         let rollout = newest.filter(|rollout| rollout.is_under_analysis())?;
@@ -105,7 +108,7 @@ pub(crate) fn worse_controls(before: &Registry, changes: &[Arc<RouteChange>]) ->
             .iter()
             .zip(stored_checkpoint(rollout).services);
         let (_, stored) = services.find(|(canary, _)| {
-            canary.service == change.service && gain(change, &canary.group) < 0
+            canary.service == change.service && weight_delta(change, &canary.group) < 0
         })?;
 
         let problem = stored.analysis?.control_problem;
@@ -115,7 +118,7 @@ pub(crate) fn worse_controls(before: &Registry, changes: &[Arc<RouteChange>]) ->
 }
 
 /// Warns about moving traffic to a release that has an error rate alarm.
-pub(crate) fn failing_targets(
+pub(crate) fn failing_target_warnings(
     services: &[DescribeResponse],
     changes: &[Arc<RouteChange>],
 ) -> Vec<String> {
@@ -128,7 +131,7 @@ pub(crate) fn failing_targets(
             let gains = alarm
                 .group
                 .parse()
-                .is_ok_and(|group| gain(change, &group) > 0);
+                .is_ok_and(|group| weight_delta(change, &group) > 0);
             if gains && alarm.kind() == AlarmKind::ReleaseHighErrorRate {
                 warnings.push(format!("this could make things worse: {}", alarm.message));
             }
@@ -138,7 +141,7 @@ pub(crate) fn failing_targets(
 }
 
 /// Returns the change in `group`'s weight in basis points, which is negative for a decrease.
-fn gain(change: &RouteChange, group: &GroupName) -> i64 {
+fn weight_delta(change: &RouteChange, group: &GroupName) -> i64 {
     let before = change
         .before
         .as_ref()

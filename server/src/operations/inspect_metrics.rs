@@ -15,10 +15,10 @@ use crate::operations::Operations;
 use crate::operations::principal::Principal;
 use crate::operations::scrape::{Endpoint, SCRAPE_TIMEOUT};
 
-const NO_REQUESTS: &str = "send a request first, since many exporters create the series lazily. If it's still missing, \
+const NO_REQUESTS_ADVICE: &str = "send a request first, since many exporters create the series lazily. If it's still missing, \
      enable Spring Boot Actuator, OpenTelemetry or gRPC server metrics, or export \
      http_requests_total with handler and code labels";
-const NO_ROUTES: &str = "enable the route label (for example, with includePath). Without it, probes count as traffic \
+const NO_ROUTES_ADVICE: &str = "enable the route label (for example, with includePath). Without it, probes count as traffic \
      and each instance needs over 2 requests per second";
 
 impl Operations {
@@ -34,13 +34,13 @@ impl Operations {
 
         self.cluster.raft.operator_read_barrier().await?;
         let registry = self.cluster.raft.registry();
-        let wanted = &request.instance_id;
+        let requested_id = &request.instance_id;
         let service = registry
             .service(&name)
             .ok_or_else(|| self.cluster.unknown_service(&name))?;
         let instances = service
             .instances()
-            .filter(|instance| wanted.is_empty() || instance.id().as_str() == wanted);
+            .filter(|instance| requested_id.is_empty() || instance.id().as_str() == requested_id);
 
         // Prefer instances with a metrics endpoint, and then ready ones.
         let instance = instances.min_by_key(|instance| {
@@ -52,23 +52,23 @@ impl Operations {
         let instance = instance.ok_or_else(|| {
             Status::not_found(format!(
                 "service {name} has no instance {}. To list its instances: trimtab resolve {name}",
-                quoted(wanted)
+                quoted(requested_id)
             ))
         })?;
 
-        let unreadable = |at: String, error| {
+        let scrape_error = |at: String, error| {
             Status::failed_precondition(format!(
                 "failed to scrape instance {}{at}: {error}",
                 instance.id()
             ))
         };
-        let endpoint =
-            Endpoint::from_instance(instance).map_err(|error| unreadable(String::new(), error))?;
+        let endpoint = Endpoint::from_instance(instance)
+            .map_err(|error| scrape_error(String::new(), error))?;
         let scrape = self
             .scraper
             .scrape_on_demand(instance, &counters, SCRAPE_TIMEOUT)
             .await
-            .map_err(|error| unreadable(format!(" at {endpoint}"), error))?;
+            .map_err(|error| scrape_error(format!(" at {endpoint}"), error))?;
 
         Ok(InspectMetricsResponse {
             instance_id: instance.id().to_string(),
@@ -86,7 +86,7 @@ fn request_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
         "served requests",
         "error-rate success-rate service",
         scrape.served.map(|_| requests.requests().to_string()),
-        NO_REQUESTS,
+        NO_REQUESTS_ADVICE,
     );
     let series = match scrape.served {
         Some(series) if requests.requests() > 0 => series,
@@ -117,7 +117,7 @@ fn request_rows(scrape: &Scrape) -> Vec<InspectedMetric> {
             "routes",
             "error-rate success-rate latency",
             (routes > 0).then(|| routes.to_string()),
-            NO_ROUTES,
+            NO_ROUTES_ADVICE,
         ),
         row(
             "latency",
@@ -137,7 +137,7 @@ fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> 
             _ => format!("{value:.0}"),
         })
     };
-    let known = |metric: Metric, signal| {
+    let metric_row = |metric: Metric, signal| {
         let series: Vec<_> = metric.series().collect();
         let advice = format!(
             "enable {} if your exporter supports it",
@@ -146,7 +146,7 @@ fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> 
         row(metric.noun(), signal, value(metric), &advice)
     };
 
-    let mut rows = vec![known(Metric::Cpu, "cpu")];
+    let mut rows = vec![metric_row(Metric::Cpu, "cpu")];
     if value(Metric::Compiler).and(value(Metric::Cpu)).is_some() {
         "not analyzed during JVM warmup".clone_into(&mut rows[0].advice);
     }
@@ -155,14 +155,14 @@ fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> 
         .map(Metric::Outgoing)
         .into_iter()
         .filter(|metric| value(*metric).is_some());
-    rows.extend(outgoing.map(|metric| known(metric, "outbound-requests")));
+    rows.extend(outgoing.map(|metric| metric_row(metric, "outbound-requests")));
     if rows.len() == 1 {
         let advice = "enable Spring Boot, OpenTelemetry or gRPC client metrics, or specify your own with \
              --counter";
         rows.push(row("outbound requests", "outbound-requests", None, advice));
     }
 
-    rows.extend(Metric::GAUGES.map(|metric| known(metric, "resource-growth")));
+    rows.extend(Metric::GAUGES.map(|metric| metric_row(metric, "resource-growth")));
 
     let indexed = counters.iter().enumerate();
     rows.extend(indexed.map(|(index, counter)| {

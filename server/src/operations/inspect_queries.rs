@@ -55,7 +55,7 @@ impl Operations {
     /// # Errors
     ///
     /// Fails if a query fails or the rollout would be rejected anyway.
-    pub(super) async fn try_queries(
+    pub(super) async fn test_queries(
         &self,
         client: &Principal,
         start: &StartRollout,

@@ -131,8 +131,8 @@ fn authorize(
             let newest = registry.rollouts().for_service(&request.service).next();
             require_with_rollout(&request.service, newest)?;
 
-            // Check the release before pinning. The ID that `pin_rollout` adds would make it look
-            // as if the client had specified one.
+            // Check the release before calling `pin_rollout`, which adds a rollout ID to the
+            // request. Otherwise, the check would assume that the client had chosen that rollout.
             if let Some(newest) = newest {
                 registry
                     .check_release(newest, request)

@@ -34,9 +34,9 @@ impl Operations {
         client: Identity,
         request: RevokeRequest,
     ) -> Result<RevokeResponse, Status> {
-        let mut identities = identities(&request.identity)?;
+        let mut identities = parse_identities(&request.identity)?;
         if !request.restore {
-            identities = with_role(self, identities)?;
+            identities = filter_by_role(self, identities)?;
             for identity in &identities {
                 ensure_not_member(self, identity)?;
             }
@@ -49,12 +49,12 @@ impl Operations {
             },
             reason: Reason::parse(&request.reason).map_err(from_invalid)?,
             at: wall_clock::now(),
-            // Always force the revocation of an operator or replica, which could otherwise block it
-            // by registering instances of any service.
+            // Operators and replicas can register instances of any service, and could use those
+            // instances to block their own revocation, so always force it.
             force: request.force
                 || identities
                     .iter()
-                    .any(|identity| is_operator(self, identity)),
+                    .any(|identity| is_operator_or_replica(self, identity)),
             started: request.started_at_revision.map(Revision),
             ..Change::default()
         };
@@ -109,7 +109,7 @@ impl Operations {
 
 /// Parses an identity. A list of DNS names yields one identity per name, because any one of them is
 /// enough to authenticate.
-fn identities(text: &str) -> Result<Vec<Identity>, Status> {
+fn parse_identities(text: &str) -> Result<Vec<Identity>, Status> {
     let identity = Identity::parse(text).map_err(from_invalid)?;
     let names = match text.strip_prefix("dns:") {
         Some(names) => names.split(',').map(|name| {
@@ -153,7 +153,10 @@ async fn count_connections(operations: &Operations, identities: &[Identity]) -> 
 /// # Errors
 ///
 /// Fails if none has a role, so that revoking a misspelled identity doesn't appear to succeed.
-fn with_role(operations: &Operations, identities: Vec<Identity>) -> Result<Vec<Identity>, Status> {
+fn filter_by_role(
+    operations: &Operations,
+    identities: Vec<Identity>,
+) -> Result<Vec<Identity>, Status> {
     let Some(tls) = operations.net.tls.as_deref() else {
         return Ok(identities);
     };
@@ -177,7 +180,7 @@ fn is_replica(operations: &Operations, identity: &Identity) -> bool {
     matches!(role, Some(Role::Replica(_)))
 }
 
-fn is_operator(operations: &Operations, identity: &Identity) -> bool {
+fn is_operator_or_replica(operations: &Operations, identity: &Identity) -> bool {
     let tls = operations.net.tls.as_deref();
     let role = tls.and_then(|tls| tls.roles.role(&identity.as_str().into()));
     matches!(role, Some(Role::Operator(_) | Role::Replica(_)))

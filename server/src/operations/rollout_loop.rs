@@ -56,7 +56,7 @@ impl Drop for AnalysisGuard {
 /// Runs rollouts for the duration of one leader term.
 pub(crate) async fn run(operations: Arc<Operations>, term: u64) {
     *operations.monitor.analysis.lock() = Some(Controller::new(term));
-    let _end = AnalysisGuard(Arc::clone(&operations.monitor.analysis));
+    let _analysis_guard = AnalysisGuard(Arc::clone(&operations.monitor.analysis));
 
     // Queries, commits and teardowns run in separate tasks, so that a slow one does not delay the
     // analysis.

@@ -13,7 +13,7 @@ use crate::advice;
 use crate::convert;
 use crate::errors::{from_invalid, unexpected_outcome};
 use crate::operations::Operations;
-use crate::operations::changes::{is_dry_run, routed};
+use crate::operations::changes::{is_dry_run, revision_and_changes};
 use crate::operations::error_rate_guard;
 use crate::operations::principal::Principal;
 use crate::wall_clock;
@@ -34,24 +34,24 @@ impl Operations {
         request: StartRolloutRequest,
     ) -> Result<StartRolloutResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::start_rollout(request, client.identity(), wall_clock::now())
+        let command = convert::parse_start_rollout(request, client.identity(), wall_clock::now())
             .map_err(from_invalid)?;
         for canary in &command.canaries {
             debug!(service = %canary.service, group = %canary.group, dry_run, "rollout requested");
         }
 
         trimtab_rollout::check_queries(&command.plan, &self.queries).map_err(from_invalid)?;
-        let unmoved = command
+        let import_warning = command
             .canaries
             .iter()
             .find_map(|canary| self.instances.imported.lock().warning(&canary.service));
-        if let Some(reason) = unmoved {
+        if let Some(reason) = import_warning {
             debug!(%reason, "rollout rejected");
             return Err(Status::failed_precondition(format!(
                 "{reason}. A rollout cannot analyze those instances, so migrate or stop them first"
             )));
         }
-        let query_warnings = self.try_queries(&client, &command).await?;
+        let query_warnings = self.test_queries(&client, &command).await?;
 
         let requested = command.plan.clone();
         let outcome = self
@@ -80,12 +80,14 @@ impl Operations {
             joined,
             routed: outcome,
         } = self.describe_outcome(outcome).await?;
-        self.monitor.warn_about_dns_callers(&mut rollout).await;
+        self.monitor
+            .warn_about_unreported_traffic(&mut rollout)
+            .await;
         Ok(StartRolloutResponse {
             rollout: Some(rollout),
             joined,
             signals,
-            changes: routed(&outcome).1,
+            changes: revision_and_changes(&outcome).1,
             warnings: advice::warnings(&outcome.warnings, warnings),
             forecast: forecast.summary,
             needs_own_bake,
@@ -100,7 +102,7 @@ impl Operations {
         request: UpdateRolloutRequest,
     ) -> Result<UpdateRolloutResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command = convert::update_rollout(request, client.identity(), wall_clock::now())
+        let command = convert::parse_update_rollout(request, client.identity(), wall_clock::now())
             .map_err(from_invalid)?;
         debug!(service = %command.service, action = ?command.action, dry_run, "rollout update requested");
 
@@ -114,10 +116,10 @@ impl Operations {
             routed: outcome,
             ..
         } = self.describe_outcome(outcome).await?;
-        let warnings = error_rate_guard::worse_controls(&before, &outcome.changes);
+        let warnings = error_rate_guard::worse_control_warnings(&before, &outcome.changes);
         Ok(UpdateRolloutResponse {
             rollout: Some(rollout),
-            changes: routed(&outcome).1,
+            changes: revision_and_changes(&outcome).1,
             warnings: advice::warnings(&outcome.warnings, warnings),
             dry_run,
         })

@@ -27,15 +27,22 @@ use self::request::{Connector, request_error};
 /// Scrape timeout. A scrape may also spend up to this long queued before it starts.
 pub(crate) const SCRAPE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// An instance moves to the `costly` pool when a scrape exceeds this duration or `LARGE_BYTES`.
+/// An instance moves to the `expensive` pool when a scrape exceeds this duration or `LARGE_BYTES`.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
 const LARGE_BYTES: usize = 1 << 20;
 
 /// Maximum number of concurrent large scrapes per pool. Any more are skipped.
-const LARGE_MAX: usize = 2;
+const LARGE_SCRAPES_MAX: usize = 2;
+
+/// Connection limits for each pool. They're small because every connection uses one of the
+/// replica's reserved file descriptors.
+const NORMAL_CONNECTIONS_MAX: usize = 48;
+const EXPENSIVE_CONNECTIONS_MAX: usize = 24;
+const ON_DEMAND_CONNECTIONS_MAX: usize = 20;
 
 /// Refill rate of each pool's token bucket.
 const BYTES_PER_SECOND: f64 = (16 << 20) as f64;
+/// Capacity of each token bucket, expressed as the time it takes to refill.
 const BURST: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -43,7 +50,7 @@ pub struct Scraper {
     connector: Connector,
     normal: Pool,
     /// The pool for instances whose previous scrape was slow or large.
-    costly: Pool,
+    expensive: Pool,
     /// The pool for metric inspections and teardown checks.
     on_demand: Pool,
 }
@@ -51,9 +58,10 @@ pub struct Scraper {
 #[derive(Debug)]
 struct Pool {
     connections: Semaphore,
+    /// Limits concurrent scrapes that have exceeded [`LARGE_BYTES`].
     large: Semaphore,
     /// When the token bucket will be full again, refilling at [`BYTES_PER_SECOND`].
-    due: Mutex<Instant>,
+    refilled_at: Mutex<Instant>,
 }
 
 impl Scraper {
@@ -62,13 +70,11 @@ impl Scraper {
     /// Only set `allows_loopback` if registration is restricted to local processes. A remote client
     /// could otherwise make the replica send requests to its own loopback ports.
     pub(crate) fn new(credentials: Option<Credentials>, allows_loopback: bool) -> Arc<Scraper> {
-        // Keep the pools small, because each connection uses one of the replica's reserved file
-        // descriptors.
         Arc::new(Scraper {
             connector: Connector::new(credentials, allows_loopback),
-            normal: Pool::new(48),
-            costly: Pool::new(24),
-            on_demand: Pool::new(20),
+            normal: Pool::new(NORMAL_CONNECTIONS_MAX),
+            expensive: Pool::new(EXPENSIVE_CONNECTIONS_MAX),
+            on_demand: Pool::new(ON_DEMAND_CONNECTIONS_MAX),
         })
     }
 
@@ -78,7 +84,7 @@ impl Scraper {
         target: &mut ScrapeTarget,
     ) -> Result<Scrape, ScrapeError> {
         let pool = if target.is_expensive {
-            &self.costly
+            &self.expensive
         } else {
             &self.normal
         };
@@ -147,8 +153,8 @@ impl Pool {
     fn new(connections: usize) -> Pool {
         Pool {
             connections: Semaphore::new(connections),
-            large: Semaphore::new(LARGE_MAX),
-            due: Mutex::new(Instant::now()),
+            large: Semaphore::new(LARGE_SCRAPES_MAX),
+            refilled_at: Mutex::new(Instant::now()),
         }
     }
 
@@ -156,9 +162,9 @@ impl Pool {
     async fn acquire(&self, max_wait: Duration) -> Result<SemaphorePermit<'_>, ScrapeError> {
         let acquire = async {
             let permit = self.connections.acquire().await.ok();
-            let due = *self.due.lock();
-            if due > Instant::now() + BURST {
-                sleep_until(due - BURST).await;
+            let refilled_at = *self.refilled_at.lock();
+            if refilled_at > Instant::now() + BURST {
+                sleep_until(refilled_at - BURST).await;
             }
             permit
         };
@@ -169,7 +175,8 @@ impl Pool {
     }
 
     fn charge(&self, bytes: usize) {
-        let mut due = self.due.lock();
-        *due = Instant::now().max(*due) + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND);
+        let mut refilled_at = self.refilled_at.lock();
+        *refilled_at = Instant::now().max(*refilled_at)
+            + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND);
     }
 }

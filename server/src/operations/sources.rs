@@ -20,8 +20,8 @@ impl Operations {
         request: AllowSourceRequest,
     ) -> Result<SourceChange, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command =
-            convert::allow_source(request, client, wall_clock::now()).map_err(from_invalid)?;
+        let command = convert::parse_allow_source(request, client, wall_clock::now())
+            .map_err(from_invalid)?;
         self.change_source(Command::AllowSource(command), dry_run)
             .await
     }
@@ -33,8 +33,8 @@ impl Operations {
         request: RemoveSourceRequest,
     ) -> Result<SourceChange, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command =
-            convert::remove_source(request, client, wall_clock::now()).map_err(from_invalid)?;
+        let command = convert::parse_remove_source(request, client, wall_clock::now())
+            .map_err(from_invalid)?;
         self.change_source(Command::RemoveSource(command), dry_run)
             .await
     }

@@ -74,7 +74,7 @@ impl TeardownCheck<'_> {
                 laggard.revision,
             )));
         }
-        if !acks.complete() {
+        if !acks.is_complete() {
             return Err(InUse::Transient(format!(
                 "disconnected callers of {service} may still be using {group}: {}. Try again later",
                 acks.reasons_to_wait.join("; ")

@@ -136,7 +136,7 @@ pub enum ChangeError {
     #[error(
         "the cluster would lose quorum: only {reachable} of {voters} remaining voters would be \
          reachable ({needed} required); start or remove {} first",
-        list(unreachable)
+        format_replicas(unreachable)
     )]
     LosesQuorum {
         voters: usize,
@@ -165,7 +165,7 @@ pub enum LeaderTransferError {
     },
 }
 
-fn list(ids: &[ReplicaId]) -> String {
+fn format_replicas(ids: &[ReplicaId]) -> String {
     let ids: Vec<String> = ids.iter().map(ReplicaId::to_string).collect();
     match ids.len() {
         1 => format!("replica {}", ids.concat()),

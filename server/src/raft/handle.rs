@@ -50,7 +50,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Maximum total weight of queued client requests. Limiting this to a few rounds' worth bounds
 /// queueing delay.
-pub(super) const CALLER_INPUTS_MAX: usize = 3_072;
+pub(super) const CLIENT_WEIGHT_MAX: usize = 3_072;
 
 /// Maximum number of concurrent registry reads, which leaves CPU time for Raft messages and
 /// keepalives.
@@ -74,9 +74,11 @@ pub(super) struct Inner {
     pub(super) inputs: SyncSender<Input>,
     pub(super) status: watch::Receiver<ConsensusStatus>,
     pub(super) registry: watch::Receiver<Registry>,
+    /// Limits concurrent registry reads to [`READS_MAX`].
     pub(super) reads: Arc<Semaphore>,
     pub(super) peers: Peers,
     pub(super) shared: Arc<Shared>,
+    /// Canceled once the Raft thread has exited.
     pub(super) stopped: CancellationToken,
     pub(super) health: watch::Sender<Health>,
     pub(super) sync_times: Arc<SyncTimes>,
@@ -157,7 +159,7 @@ impl Handle {
         results
             .into_iter()
             .next()
-            .unwrap_or_else(|| Err(self.stopped()))
+            .unwrap_or_else(|| Err(self.stopped_error()))
     }
 
     /// Like [`Handle::propose`], but proposes up to `COMMANDS_MAX` commands and returns a result
@@ -209,7 +211,7 @@ impl Handle {
             }
 
             if Instant::now() >= deadline {
-                break self.unavailable();
+                break self.unavailable_error();
             }
             sleep(RETRY_BACKOFF).await;
         };
@@ -265,8 +267,8 @@ impl Handle {
         self.queue(Input::Read(reply), priority)?;
         match timeout(READ_TIMEOUT, response).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(self.stopped()),
-            Err(_) => Err(self.unavailable()),
+            Ok(Err(_)) => Err(self.stopped_error()),
+            Err(_) => Err(self.unavailable_error()),
         }
     }
 
@@ -274,7 +276,7 @@ impl Handle {
     pub async fn revision(&self, priority: Priority) -> Result<u64, ProposeError> {
         match timeout(REVISION_TIMEOUT, self.barrier(priority)).await {
             Ok(result) => result,
-            Err(_) => Err(self.unavailable()),
+            Err(_) => Err(self.unavailable_error()),
         }
     }
 
@@ -300,7 +302,7 @@ impl Handle {
             let _permit = permit;
             read(&registry)
         });
-        done.await.map_err(|_| self.stopped())
+        done.await.map_err(|_| self.stopped_error())
     }
 
     /// Checks that the queue has room for this many instance changes.
@@ -308,11 +310,15 @@ impl Handle {
     /// Call this before parsing a request, so that an overloaded replica doesn't waste time on
     /// requests it will reject.
     pub fn check_capacity(&self, changes: usize) -> Result<(), ProposeError> {
-        let waiting = self.inner.shared.caller_inputs.load(Ordering::Relaxed);
-        if waiting + changes <= CALLER_INPUTS_MAX {
+        let queued_weight = self
+            .inner
+            .shared
+            .queued_client_weight
+            .load(Ordering::Relaxed);
+        if queued_weight + changes <= CLIENT_WEIGHT_MAX {
             Ok(())
         } else {
-            Err(overloaded())
+            Err(overloaded_error())
         }
     }
 
@@ -381,7 +387,7 @@ impl Handle {
             }
             // A dropped reply channel means that the Raft thread stopped before dequeuing the
             // request.
-            Ok(Err(_)) => Err(self.stopped()),
+            Ok(Err(_)) => Err(self.stopped_error()),
             Err(_) => Err(ProposeError::Unknown {
                 reason: format!(
                     "it was not committed within {} s",
@@ -416,48 +422,49 @@ impl Handle {
         let mut status = self.inner.status.clone();
         let is_decided =
             |status: &ConsensusStatus| status.leader().is_some() || status.fatal.is_some();
-        let found = async {
+        let has_leader = async {
             // Drop the watch guard within this block, since it can't be held across an await.
-            let found = status.wait_for(is_decided).await;
-            found.is_ok_and(|status| status.fatal.is_none())
+            let has_leader = status.wait_for(is_decided).await;
+            has_leader.is_ok_and(|status| status.fatal.is_none())
         };
-        match timeout_at(deadline, found).await {
+        match timeout_at(deadline, has_leader).await {
             Ok(true) => Ok(()),
-            Ok(false) => Err(self.stopped()),
-            Err(_) => Err(self.unavailable()),
+            Ok(false) => Err(self.stopped_error()),
+            Err(_) => Err(self.unavailable_error()),
         }
     }
 
     /// Queues an input for the Raft thread without blocking. Fails if the queue has no capacity
     /// left for `priority`.
     fn queue(&self, input: Input, priority: Priority) -> Result<(), ProposeError> {
-        let waiting = &self.inner.shared.caller_inputs;
+        let queued_weight = &self.inner.shared.queued_client_weight;
         let weight = input.weight();
         // Reserve the weight before checking it, so that concurrent requests can't claim the same
         // capacity. The reservation is released below on failure.
-        let before = waiting.fetch_add(weight, Ordering::Relaxed);
-        let queued = if weight == 0 || before + weight <= priority.permits(CALLER_INPUTS_MAX) {
-            self.inner.inputs.try_send(input)
-        } else {
-            Err(TrySendError::Full(input))
-        };
+        let prior_weight = queued_weight.fetch_add(weight, Ordering::Relaxed);
+        let queued =
+            if weight == 0 || prior_weight + weight <= priority.queue_capacity(CLIENT_WEIGHT_MAX) {
+                self.inner.inputs.try_send(input)
+            } else {
+                Err(TrySendError::Full(input))
+            };
 
         queued.map_err(|error| {
-            waiting.fetch_sub(weight, Ordering::Relaxed);
+            queued_weight.fetch_sub(weight, Ordering::Relaxed);
             match error {
-                TrySendError::Full(_) => overloaded(),
-                TrySendError::Disconnected(_) => self.stopped(),
+                TrySendError::Full(_) => overloaded_error(),
+                TrySendError::Disconnected(_) => self.stopped_error(),
             }
         })
     }
 
-    fn stopped(&self) -> ProposeError {
+    fn stopped_error(&self) -> ProposeError {
         ProposeError::Stopped {
             reason: self.stop_reason(),
         }
     }
 
-    fn not_delivered(&self) -> DeliverError {
+    fn not_delivered_error(&self) -> DeliverError {
         DeliverError::Stopped {
             reason: self.stop_reason(),
         }
@@ -469,7 +476,7 @@ impl Handle {
     }
 
     /// Builds a no-quorum error that lists the unresponsive members.
-    fn unavailable(&self) -> ProposeError {
+    fn unavailable_error(&self) -> ProposeError {
         let peers = &self.inner.peers;
         let status = self.inner.status.borrow().clone();
         let table = peers.table().borrow().clone();
@@ -494,7 +501,7 @@ impl Handle {
     }
 }
 
-fn overloaded() -> ProposeError {
+fn overloaded_error() -> ProposeError {
     ProposeError::Overloaded {
         reason: "this replica has too many pending requests".to_owned(),
     }

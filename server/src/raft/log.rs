@@ -31,7 +31,7 @@ pub struct Log {
     entries: VecDeque<Entry>,
     /// The log index at which each member was added. A member is never sent a snapshot older than
     /// this.
-    joined: BTreeMap<ReplicaId, u64>,
+    join_indexes: BTreeMap<ReplicaId, u64>,
     /// Set when Raft requests a snapshot for a member and the latest one is too old.
     needs_newer_snapshot: Cell<bool>,
 }
@@ -50,8 +50,8 @@ impl Log {
             snapshot,
             snapshot_bytes,
             base,
-            entries: entries.into_iter().map(copied).collect(),
-            joined: BTreeMap::new(),
+            entries: entries.into_iter().map(deep_copy).collect(),
+            join_indexes: BTreeMap::new(),
             needs_newer_snapshot: Cell::new(false),
         }
     }
@@ -75,8 +75,8 @@ impl Log {
     }
 
     /// Records the log index at which each current member was added.
-    pub fn set_joined(&mut self, joined: impl Iterator<Item = (ReplicaId, u64)>) {
-        self.joined = joined.collect();
+    pub fn set_join_indexes(&mut self, join_indexes: impl Iterator<Item = (ReplicaId, u64)>) {
+        self.join_indexes = join_indexes.collect();
     }
 
     /// Returns whether a member needs a newer snapshot than the latest one.
@@ -94,7 +94,7 @@ impl Log {
         let keep = first.index.saturating_sub(self.first());
         self.entries
             .truncate(usize::try_from(keep).unwrap_or(usize::MAX));
-        self.entries.extend(entries.into_iter().map(copied));
+        self.entries.extend(entries.into_iter().map(deep_copy));
     }
 
     /// Replaces the entire log with a snapshot from the leader.
@@ -220,12 +220,16 @@ impl raft::Storage for Log {
     /// and read from disk when the message is sent.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let metadata = self.snapshot.get_metadata();
-        // The receiver would ignore a snapshot that doesn't list it as a member, and one taken
-        // before it was added may list a previous replica with the same ID. Either way, Raft has to
-        // wait for a newer snapshot.
-        let joined = self.joined.get(&ReplicaId(to)).copied().unwrap_or(u64::MAX);
-        let includes_receiver =
-            metadata.index >= joined && contains_member(metadata.get_conf_state(), ReplicaId(to));
+        // The receiver would ignore a snapshot that doesn't list it as a member. A snapshot from
+        // before the receiver joined may instead list a previous replica with the same ID. In both
+        // cases, Raft has to wait for a newer snapshot.
+        let join_index = self
+            .join_indexes
+            .get(&ReplicaId(to))
+            .copied()
+            .unwrap_or(u64::MAX);
+        let includes_receiver = metadata.index >= join_index
+            && contains_member(metadata.get_conf_state(), ReplicaId(to));
 
         if metadata.index < request_index || !includes_receiver {
             self.needs_newer_snapshot.set(true);
@@ -246,7 +250,7 @@ pub fn entry_size(entry: &Entry) -> u64 {
 }
 
 /// Deep-copies an entry so that it doesn't keep a much larger network buffer alive.
-fn copied(entry: Entry) -> Entry {
+fn deep_copy(entry: Entry) -> Entry {
     Entry {
         data: Bytes::copy_from_slice(&entry.data),
         context: Bytes::copy_from_slice(&entry.context),
@@ -282,7 +286,7 @@ mod tests {
         let base = LogPosition { index: 4, term: 1 };
         let entries = (5..=9).map(|index| entry(index, 2)).collect();
         let mut log = Log::new(HardState::default(), snapshot(6, 2), base, entries);
-        log.set_joined([(ReplicaId(1), 1), (ReplicaId(2), 1)].into_iter());
+        log.set_join_indexes([(ReplicaId(1), 1), (ReplicaId(2), 1)].into_iter());
         log
     }
 
@@ -355,7 +359,7 @@ mod tests {
     fn snapshot_from_before_a_member_was_added_is_not_sent_to_it() {
         let mut log = log();
         // Replica 2 was readmitted after the snapshot, which lists its predecessor.
-        log.set_joined([(ReplicaId(1), 1), (ReplicaId(2), 7)].into_iter());
+        log.set_join_indexes([(ReplicaId(1), 1), (ReplicaId(2), 7)].into_iter());
         let unavailable = StorageError::SnapshotTemporarilyUnavailable;
         assert!(!log.needs_newer_snapshot());
         assert_eq!(log.snapshot(0, 2), Err(unavailable.into()));

@@ -201,7 +201,7 @@ impl Membership {
     }
 
     /// Returns the log index at which each member was added.
-    pub(super) fn since(&self) -> impl Iterator<Item = (ReplicaId, u64)> + '_ {
+    pub(super) fn join_indexes(&self) -> impl Iterator<Item = (ReplicaId, u64)> + '_ {
         self.members
             .iter()
             .map(|(id, entry)| (ReplicaId(*id), entry.since))
@@ -445,7 +445,7 @@ mod tests {
             Membership::default().sender(ReplicaId(3), 13),
             Sender::Member
         );
-        let since: Vec<_> = membership.since().collect();
+        let since: Vec<_> = membership.join_indexes().collect();
         assert_eq!(since, [(ReplicaId(1), 1), (ReplicaId(2), 6)]);
     }
 

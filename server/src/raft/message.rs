@@ -71,7 +71,7 @@ pub fn decode(bytes: Bytes) -> Result<Message, MessageError> {
 
 /// Validates a peer's message.
 pub fn check(message: &Message) -> Result<(), MessageError> {
-    let kind = peer_kind(message.msg_type)?;
+    let kind = parse_peer_message_type(message.msg_type)?;
     check_shape(kind, message)?;
     message.entries.iter().try_for_each(check_entry)
 }
@@ -103,7 +103,7 @@ pub fn check_entries(saved: &PersistedState) -> Result<(), MessageError> {
 
 /// Parses a message type, rejecting those that are local to a replica. `MsgTransferLeader` counts
 /// as local because only the leader initiates transfers.
-fn peer_kind(found: i32) -> Result<MessageType, MessageError> {
+fn parse_peer_message_type(found: i32) -> Result<MessageType, MessageError> {
     match MessageType::try_from(found) {
         Err(_)
         | Ok(

@@ -4,9 +4,9 @@
 //!
 //! 1. Feed in messages, proposals and ticks.
 //! 2. For each batch from [`Replica::next_batch`], send `messages`, persist `save`, send
-//!    `messages_after_save` and call [`Replica::saved`].
+//!    `messages_after_save` and call [`Replica::complete_batch`].
 //!
-//! No input is allowed between taking a batch and calling `saved`.
+//! No input is allowed between taking a batch and calling `complete_batch`.
 
 use std::sync::Arc;
 
@@ -59,7 +59,7 @@ use conf_change::UnconfirmedChange;
 use divergence::Divergence;
 use fast_election::FastElection;
 use follower_progress::FollowerProgress;
-pub(super) use snapshots::read_message;
+pub(super) use snapshots::decode_snapshot_message;
 use snapshots::{SNAPSHOT_TICKS, read_snapshot};
 
 /// A Raft node, its log, and the registry and membership derived from that log.
@@ -110,7 +110,7 @@ pub struct Replica {
     needs_final_snapshot: bool,
 }
 
-/// A batch that was returned by `next_batch` and not yet completed by `saved`.
+/// A batch that was returned by `next_batch` and not yet completed by `complete_batch`.
 struct Round {
     ready: Ready,
     snapshot: Option<Snapshot>,
@@ -120,18 +120,18 @@ struct Round {
 impl Replica {
     /// Creates a replica from persisted state. Committed entries after the snapshot are applied
     /// during the first few rounds.
-    pub fn new(config: &ReplicaConfig, restored: PersistedState) -> Result<Self, FatalError> {
-        let index = restored.snapshot.get_metadata().index;
+    pub fn new(config: &ReplicaConfig, persisted: PersistedState) -> Result<Self, FatalError> {
+        let index = persisted.snapshot.get_metadata().index;
         let unusable = |source: EntryError| FatalError::Snapshot { index, source };
-        let state = read_snapshot(&restored.snapshot).map_err(unusable)?;
+        let state = read_snapshot(&persisted.snapshot).map_err(unusable)?;
 
-        let hard_state = restored.hard_state;
-        let log_hashes = LogHashes::after(restored.snapshot.get_metadata());
+        let hard_state = persisted.hard_state;
+        let log_hashes = LogHashes::after(persisted.snapshot.get_metadata());
         let log = Log::new(
-            restored.hard_state,
-            restored.snapshot,
-            restored.base,
-            restored.entries,
+            persisted.hard_state,
+            persisted.snapshot,
+            persisted.base,
+            persisted.entries,
         );
         let log_bytes_since_snapshot = log.bytes_after(index);
 
@@ -253,7 +253,9 @@ impl Replica {
             MessageType::MsgPropose if self.role() != Role::Leader => return Ok(()),
             // Decode the snapshot before Raft sees it, so that a corrupt one can't replace the good
             // one on disk.
-            MessageType::MsgSnapshot => self.received_snapshot = Some(read_message(&message)?),
+            MessageType::MsgSnapshot => {
+                self.received_snapshot = Some(decode_snapshot_message(&message)?)
+            }
             _ => {}
         }
         self.step_raft(message);
@@ -319,7 +321,7 @@ impl Replica {
         // Vote requests don't count as activity. Their sender has no leader, possibly because it
         // can send messages but not receive them.
         if !is_vote_request(kind) {
-            self.peer_activity.received_from(from);
+            self.peer_activity.record_message(from);
         }
         Ok(())
     }
@@ -384,7 +386,7 @@ impl Replica {
     }
 
     pub fn report_unreachable(&mut self, peer: ReplicaId) {
-        self.peer_activity.message_lost(peer);
+        self.peer_activity.record_send_failure(peer);
         self.node.report_unreachable(peer.0);
     }
 

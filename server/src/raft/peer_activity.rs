@@ -8,13 +8,13 @@ use trimtab_registry::replica::ReplicaId;
 #[derive(Debug)]
 pub(super) struct PeerActivity {
     /// Ticks since startup.
-    now: u64,
+    current_tick: u64,
     /// Ticks without a message before a member is considered inactive.
     timeout_ticks: u64,
     /// The tick at which each member's last message arrived.
-    last_message: BTreeMap<ReplicaId, u64>,
+    last_message_tick: BTreeMap<ReplicaId, u64>,
     /// Members that haven't been heard from since a send to them failed.
-    lost: BTreeSet<ReplicaId>,
+    unreachable: BTreeSet<ReplicaId>,
 }
 
 impl PeerActivity {
@@ -22,39 +22,40 @@ impl PeerActivity {
     /// message, matching the longest randomized election timeout.
     pub(super) fn new(election_ticks: usize) -> Self {
         Self {
-            now: 0,
+            current_tick: 0,
             timeout_ticks: 2 * election_ticks as u64,
-            last_message: BTreeMap::new(),
-            lost: BTreeSet::new(),
+            last_message_tick: BTreeMap::new(),
+            unreachable: BTreeSet::new(),
         }
     }
 
     pub(super) fn tick(&mut self) {
-        self.now += 1;
+        self.current_tick += 1;
     }
 
-    pub(super) fn received_from(&mut self, member: ReplicaId) {
-        self.last_message.insert(member, self.now);
-        self.lost.remove(&member);
+    pub(super) fn record_message(&mut self, member: ReplicaId) {
+        self.last_message_tick.insert(member, self.current_tick);
+        self.unreachable.remove(&member);
     }
 
-    pub(super) fn message_lost(&mut self, member: ReplicaId) {
-        self.lost.insert(member);
+    pub(super) fn record_send_failure(&mut self, member: ReplicaId) {
+        self.unreachable.insert(member);
     }
 
     /// Returns whether `member` was heard from recently and no send to it has failed since.
     pub(super) fn is_reachable(&self, member: ReplicaId) -> bool {
-        self.is_active(member) && !self.lost.contains(&member)
+        self.is_active(member) && !self.unreachable.contains(&member)
     }
 
     pub(super) fn is_active(&self, member: ReplicaId) -> bool {
-        let when = self.last_message.get(&member);
-        when.is_some_and(|when| self.now - when <= self.timeout_ticks)
+        let when = self.last_message_tick.get(&member);
+        when.is_some_and(|when| self.current_tick - when <= self.timeout_ticks)
     }
 
     /// Forgets replicas that are no longer members.
     pub(super) fn retain(&mut self, is_member: impl Fn(ReplicaId) -> bool) {
-        self.last_message.retain(|member, _| is_member(*member));
-        self.lost.retain(|member| is_member(*member));
+        self.last_message_tick
+            .retain(|member, _| is_member(*member));
+        self.unreachable.retain(|member| is_member(*member));
     }
 }

@@ -51,7 +51,7 @@ impl PendingProposals {
         proposals: usize,
         priority: Priority,
     ) -> Result<(), ProposeError> {
-        if self.proposals.len() + proposals <= priority.permits(PROPOSALS_MAX) {
+        if self.proposals.len() + proposals <= priority.queue_capacity(PROPOSALS_MAX) {
             return Ok(());
         }
         Err(ProposeError::Overloaded {
@@ -114,8 +114,9 @@ impl PendingProposals {
     /// has been applied.
     pub(super) fn reject_outdated(&mut self, term: u64) {
         while let Some(first) = self.proposals.first_entry() {
-            // Also remove abandoned proposals, so that lost ones don't accumulate. Older proposals
-            // have lower terms and time out first, so the scan can stop at the first live one.
+            // A proposal that was lost on its way to the leader never completes, so also remove
+            // proposals whose proposer has stopped waiting. Older proposals have lower terms and
+            // time out first, so the scan can stop at the first proposal that must be kept.
             let oldest = first.get();
             if oldest.term >= term && !oldest.reply.is_closed() {
                 return;

@@ -8,7 +8,7 @@ use super::error::ProposeError;
 use crate::raft::request::Reply;
 
 /// Maximum number of waiting readers. Any more are rejected as overload.
-const CALLERS_MAX: usize = 16_384;
+const READERS_MAX: usize = 16_384;
 
 /// Ticks before retrying a read index request, which Raft may have silently dropped. Much longer
 /// than a round trip.
@@ -19,13 +19,13 @@ pub(super) struct PendingReads {
     last_id: u64,
     reads: BTreeMap<u64, Read>,
     /// Total number of waiting readers across `reads`.
-    callers: usize,
+    reader_count: usize,
 }
 
 /// A read index request shared by all readers that arrived in the same round.
 #[derive(Debug, Default)]
 struct Read {
-    callers: Vec<Reply<u64>>,
+    readers: Vec<Reply<u64>>,
     /// Whether this is the replica's own read, used to detect when it has caught up.
     is_internal: bool,
     /// The index to wait for, once Raft has returned it.
@@ -36,20 +36,20 @@ struct Read {
 impl PendingReads {
     /// Adds a shared read and returns its ID. Readers over the limit are rejected, and `None` is
     /// returned if none remain.
-    pub(super) fn add(&mut self, mut callers: Vec<Reply<u64>>) -> Option<u64> {
-        let room = CALLERS_MAX.saturating_sub(self.callers);
-        for rejected in callers.drain(room.min(callers.len())..) {
+    pub(super) fn add(&mut self, mut readers: Vec<Reply<u64>>) -> Option<u64> {
+        let room = READERS_MAX.saturating_sub(self.reader_count);
+        for rejected in readers.drain(room.min(readers.len())..) {
             let _ = rejected.send(Err(ProposeError::Overloaded {
-                reason: format!("this replica already has {CALLERS_MAX} pending reads"),
+                reason: format!("this replica already has {READERS_MAX} pending reads"),
             }));
         }
-        if callers.is_empty() {
+        if readers.is_empty() {
             return None;
         }
 
-        self.callers += callers.len();
+        self.reader_count += readers.len();
         Some(self.insert(Read {
-            callers,
+            readers,
             ..Read::default()
         }))
     }
@@ -88,10 +88,10 @@ impl PendingReads {
     /// Advances one tick, drops abandoned reads and returns the IDs of the reads to retry.
     pub(super) fn tick(&mut self) -> Vec<u64> {
         self.reads.retain(|_, read| {
-            read.callers.retain(|caller| !caller.is_closed());
-            read.is_internal || !read.callers.is_empty()
+            read.readers.retain(|reader| !reader.is_closed());
+            read.is_internal || !read.readers.is_empty()
         });
-        self.callers = self.reads.values().map(|read| read.callers.len()).sum();
+        self.reader_count = self.reads.values().map(|read| read.readers.len()).sum();
 
         let mut to_retry = Vec::new();
         for (id, read) in &mut self.reads {
@@ -125,9 +125,9 @@ impl PendingReads {
         let mut internal_read_done = false;
         for read in ready.into_values() {
             internal_read_done |= read.is_internal;
-            self.callers -= read.callers.len();
-            for caller in read.callers {
-                let _ = caller.send(Ok(applied));
+            self.reader_count -= read.readers.len();
+            for reader in read.readers {
+                let _ = reader.send(Ok(applied));
             }
         }
         internal_read_done
@@ -135,11 +135,11 @@ impl PendingReads {
 
     /// Fails all pending reads after a disk failure.
     pub(super) fn fail(&mut self, reason: &str) {
-        self.callers = 0;
+        self.reader_count = 0;
         for read in mem::take(&mut self.reads).into_values() {
-            for caller in read.callers {
+            for reader in read.readers {
                 let reason = reason.to_owned();
-                let _ = caller.send(Err(ProposeError::Halted { reason }));
+                let _ = reader.send(Err(ProposeError::Halted { reason }));
             }
         }
     }

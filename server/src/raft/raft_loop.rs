@@ -27,7 +27,7 @@ pub(super) struct Shared {
     /// Number of peer messages dropped because the queue was full.
     pub(super) dropped_messages: AtomicU64,
     /// Total weight of queued client requests.
-    pub(super) caller_inputs: AtomicUsize,
+    pub(super) queued_client_weight: AtomicUsize,
     /// Whether the last handle was dropped.
     pub(super) is_abandoned: AtomicBool,
 }
@@ -37,7 +37,7 @@ impl Shared {
         Self {
             stall_detector: StallDetector::new(stall_limit),
             dropped_messages: AtomicU64::default(),
-            caller_inputs: AtomicUsize::default(),
+            queued_client_weight: AtomicUsize::default(),
             is_abandoned: AtomicBool::default(),
         }
     }
@@ -50,7 +50,7 @@ impl Shared {
 pub(super) struct StallDetector {
     started: Instant,
     /// Milliseconds from `started` to the end of the last round.
-    last_ms: AtomicU64,
+    last_round_ms: AtomicU64,
     /// How long without a completed round before the thread is considered stalled.
     stall_limit: Duration,
 }
@@ -59,7 +59,7 @@ impl StallDetector {
     fn new(stall_limit: Duration) -> Self {
         Self {
             started: Instant::now(),
-            last_ms: AtomicU64::new(0),
+            last_round_ms: AtomicU64::new(0),
             stall_limit,
         }
     }
@@ -67,7 +67,7 @@ impl StallDetector {
     fn record_round(&self, now: Instant) {
         let elapsed = now.saturating_duration_since(self.started);
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-        self.last_ms.store(elapsed_ms, Ordering::Release);
+        self.last_round_ms.store(elapsed_ms, Ordering::Release);
     }
 
     /// Returns whether the last round completed at least `stall_limit` before `now`.
@@ -76,7 +76,7 @@ impl StallDetector {
     }
 
     pub(super) fn since_last_round(&self, now: Instant) -> Duration {
-        let last = self.started + Duration::from_millis(self.last_ms.load(Ordering::Acquire));
+        let last = self.started + Duration::from_millis(self.last_round_ms.load(Ordering::Acquire));
         now.saturating_duration_since(last)
     }
 }
@@ -96,12 +96,12 @@ pub(super) struct RaftLoop<O> {
 impl<O: ApplyListener> RaftLoop<O> {
     /// Runs until shutdown or a fatal error.
     pub(super) fn run(&mut self) -> Result<(), FatalError> {
-        self.ready_handler.round([], 0)?;
+        self.ready_handler.run_round([], 0)?;
         self.publish();
         self.shared.stall_detector.record_round(Instant::now());
 
         loop {
-            let wait = self.ticker.until_next(Instant::now());
+            let wait = self.ticker.time_until_next_tick(Instant::now());
             let first = match self.inputs.recv_timeout(wait) {
                 Ok(input) => Some(input),
                 Err(RecvTimeoutError::Timeout) => None,
@@ -114,7 +114,7 @@ impl<O: ApplyListener> RaftLoop<O> {
             let now = Instant::now();
             if self.shared.stall_detector.is_stalled(now) {
                 self.ready_handler.report_stall();
-                self.ready_handler.round([], 0)?;
+                self.ready_handler.run_round([], 0)?;
             }
             self.publish();
             self.shared.stall_detector.record_round(now);
@@ -144,7 +144,9 @@ impl<O: ApplyListener> RaftLoop<O> {
     /// that would replay them differently.
     fn take_final_snapshot(&mut self) -> Result<(), FatalError> {
         match self.ready_handler.final_snapshot_task() {
-            Some(task) => self.ready_handler.round([Input::Snapshot(task.run())], 0),
+            Some(task) => self
+                .ready_handler
+                .run_round([Input::Snapshot(task.run())], 0),
             None => Ok(()),
         }
     }
@@ -163,12 +165,12 @@ impl<O: ApplyListener> RaftLoop<O> {
         // Dequeue lazily so that the round only takes the inputs it has room for, releasing each
         // one's weight as it's taken.
         let inputs = first.into_iter().chain(rest).inspect(|input| {
-            let waiting = &self.shared.caller_inputs;
-            waiting.fetch_sub(input.weight(), Ordering::Relaxed);
+            let queued_weight = &self.shared.queued_client_weight;
+            queued_weight.fetch_sub(input.weight(), Ordering::Relaxed);
         });
 
-        let ticks = self.ticker.due(Instant::now());
-        self.ready_handler.round(inputs, ticks)
+        let ticks = self.ticker.take_due(Instant::now());
+        self.ready_handler.run_round(inputs, ticks)
     }
 
     /// Hands a task to the snapshot thread, or runs it inline if that thread has exited or its
@@ -176,9 +178,9 @@ impl<O: ApplyListener> RaftLoop<O> {
     fn start_snapshot_task(&mut self, task: SnapshotTask) -> Result<(), FatalError> {
         match self.snapshots.try_send(task) {
             Ok(()) => Ok(()),
-            Err(TrySendError::Full(task) | TrySendError::Disconnected(task)) => {
-                self.ready_handler.round([Input::Snapshot(task.run())], 0)
-            }
+            Err(TrySendError::Full(task) | TrySendError::Disconnected(task)) => self
+                .ready_handler
+                .run_round([Input::Snapshot(task.run())], 0),
         }
     }
 

@@ -55,7 +55,7 @@ pub struct Effects {
     pub role_changed: bool,
     pub members_changed: bool,
     /// Completed membership changes and their log indexes.
-    pub changed: Vec<(ProposalId, u64)>,
+    pub completed_changes: Vec<(ProposalId, u64)>,
 }
 
 /// A local snapshot to commit, and how far to compact the log.

@@ -2,11 +2,11 @@
 //!
 //! The handler has no thread or clock of its own, and is given each round's inputs and ticks. A
 //! round's proposals are batched into one write and one sync. A leader sends entries in parallel
-//! with its own sync, while all other messages wait for it.
+//! with its own sync, while all other messages wait for the sync to finish.
 //!
 //! Results are returned on each input's reply channel, messages go to the [`Transport`], and
-//! applied changes go to the [`ApplyListener`]. If the disk fails, the replica withdraws from
-//! consensus until it recovers (see `storage_failure`).
+//! applied changes go to the [`ApplyListener`]. If the disk fails, the replica halts until the
+//! disk recovers (see `storage_failure`).
 
 use std::sync::Arc;
 
@@ -63,18 +63,19 @@ pub struct Parts<S, O, C> {
     pub transport: C,
 }
 
-/// A running replica, driven by calls to [`ReadyHandler::round`].
+/// A running replica, driven by calls to [`ReadyHandler::run_round`].
 pub struct ReadyHandler<S, O, C> {
     config: ReplicaConfig,
     /// The Raft node and its registry. It receives no input during a disk failure, and is reloaded
     /// from disk on recovery.
     replica: Replica,
-    /// Set during a disk failure.
+    /// Set while the replica is halted by a storage failure.
     halted: Option<StorageFailure>,
     /// The registry visible to readers. Updated every round, except during a disk failure.
     published: watch::Sender<Registry>,
-    /// Whether `replica` is still catching up to `published` after a disk failure.
-    is_behind: bool,
+    /// Whether `replica` was reloaded after a storage failure and is still replaying entries that
+    /// `published` already includes.
+    is_replaying: bool,
     /// The persisted hard state.
     durable_hard_state: HardState,
     /// The last persisted entry. The leader may consider everything up to here acknowledged.
@@ -87,8 +88,8 @@ pub struct ReadyHandler<S, O, C> {
     caught_up: bool,
     /// See [`ConsensusStatus::was_stalled`].
     was_stalled: bool,
-    /// Whether Raft could serve reads at the last check, used to issue pending reads as soon as it
-    /// can.
+    /// Whether Raft could serve reads at the last check. Pending reads are issued when this changes
+    /// to `true`.
     could_read: bool,
     /// The last reported leader, used to log leader changes.
     leader_id: ReplicaId,
@@ -122,7 +123,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         mut parts: Parts<S, O, C>,
     ) -> Result<Self, FatalError> {
         let durable_hard_state = restored.hard_state;
-        let durable_end = LogEnd::from_saved(&restored);
+        let durable_end = LogEnd::from_persisted(&restored);
         let replica = Replica::new(config, restored)?;
 
         parts.listener.restored(replica.registry());
@@ -131,7 +132,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         let mut ready_handler = Self {
             config: config.clone(),
             published: watch::Sender::new(replica.registry().clone()),
-            is_behind: false,
+            is_replaying: false,
             replica,
             halted: None,
             durable_hard_state,
@@ -166,8 +167,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// # Errors
     ///
     /// Returns a fatal error if the replica must stop. After that, only [`ReadyHandler::status`]
-    /// and [`ReadyHandler::ended`] may be called.
-    pub fn round(
+    /// and [`ReadyHandler::report_final_status`] may be called.
+    pub fn run_round(
         &mut self,
         inputs: impl IntoIterator<Item = Input>,
         ticks: u32,
@@ -176,7 +177,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         for _ in 0..ticks {
             self.tick()?;
         }
-        self.work()?;
+        self.process_batches()?;
         self.finish_snapshot_task()
     }
 
@@ -220,13 +221,13 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
         // The Raft node is frozen during a disk failure and may still claim to be the leader, so
         // override its role.
-        if let Some(halt) = &self.halted {
+        if let Some(failure) = &self.halted {
             status.role = Role::Follower;
-            status.leader_id = halt.leader_id;
+            status.leader_id = failure.leader_id;
             status.followers.clear();
             status.stuck_followers.clear();
             status.is_caught_up_leader = false;
-            status.halted = Some(halt.reason.clone());
+            status.halted = Some(failure.reason.clone());
         }
         status
     }
@@ -239,7 +240,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     }
 
     /// Reports the final status to the listener.
-    pub fn ended(&mut self, status: &ConsensusStatus) {
+    pub fn report_final_status(&mut self, status: &ConsensusStatus) {
         self.parts.listener.role_changed(status);
     }
 
@@ -324,7 +325,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 gathered.priority_proposals.extend(proposals);
             }
             Input::Read(reply) => gathered.reads.push(reply),
-            Input::Change(change, record, reply) => self.change(&change, record, reply),
+            Input::Change(change, record, reply) => {
+                self.handle_member_change(&change, record, reply)
+            }
             Input::TransferLeadership(to, reply) => {
                 // The requester may have stopped waiting.
                 let _ = reply.send(self.replica.transfer_leadership(to));
@@ -334,7 +337,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                     id: self.replica.id(),
                 });
             }
-            Input::Snapshot(done) => self.snapshots.task_finished(done),
+            Input::Snapshot(done) => self.snapshots.record_result(done),
             Input::Report(Report::Unreachable(peer)) => self.replica.report_unreachable(peer),
             Input::Report(Report::ProcessExited(peer)) => self.replica.report_process_exited(peer),
             Input::Report(Report::SnapshotFinished { peer, arrived }) => {
@@ -391,7 +394,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
     }
 
-    fn change(&mut self, change: &Change, record: Record, reply: Reply<Option<u64>>) {
+    fn handle_member_change(&mut self, change: &Change, record: Record, reply: Reply<Option<u64>>) {
         // Ignore send errors, since the requester may have stopped waiting.
         match self.propose_change(change, record) {
             Ok((id, ChangeProposal::Appended)) => self.proposals.add_change(id, reply),
@@ -469,7 +472,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.ticks_to_file_check = FILE_CHECK_TICKS;
         match self.parts.store.storage().check_files() {
             Ok(()) => Ok(()),
-            Err(error) => self.store_failed(error),
+            Err(error) => self.handle_storage_error(error),
         }
     }
 }

@@ -12,7 +12,7 @@ use trimtab_registry::replica::ReplicaId;
 
 /// How long to wait for a majority after the first confirmation. The wait is bounded because
 /// unresponsive voters may never return.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A peer's confirmation that it has applied the removal.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct RemovalConfirmations {
     /// The applied index at which `voters` was reported.
     voters_index: u64,
     /// The time of the first confirmation.
-    since: Option<Duration>,
+    first_confirmed_at: Option<Duration>,
 }
 
 impl RemovalConfirmations {
@@ -44,8 +44,8 @@ impl RemovalConfirmations {
         &self.voters
     }
 
-    pub fn add(&mut self, notice: RemovalNotice, now: Duration) {
-        self.since.get_or_insert(now);
+    pub fn record(&mut self, notice: RemovalNotice, now: Duration) {
+        self.first_confirmed_at.get_or_insert(now);
         self.confirmed_by.insert(notice.from);
         if notice.applied >= self.voters_index {
             self.voters_index = notice.applied;
@@ -53,8 +53,9 @@ impl RemovalConfirmations {
         }
     }
 
+    /// Returns whether a majority of voters have confirmed the removal, or the wait has timed out.
     pub fn may_stop(&self, now: Duration) -> bool {
-        let Some(since) = self.since else {
+        let Some(first_confirmed_at) = self.first_confirmed_at else {
             return false;
         };
 
@@ -63,8 +64,8 @@ impl RemovalConfirmations {
             .keys()
             .filter(|voter| self.confirmed_by.contains(voter))
             .count();
-        let is_known = confirmed > self.voters.len() / 2;
-        is_known || now.saturating_sub(since) >= WAIT_MAX
+        let has_majority = confirmed > self.voters.len() / 2;
+        has_majority || now.saturating_sub(first_confirmed_at) >= CONFIRMATION_TIMEOUT
     }
 }
 
@@ -86,15 +87,18 @@ mod tests {
     #[test]
     fn removed_replica_stays_until_a_majority_of_current_voters_knows() {
         let mut removal = RemovalConfirmations::default();
-        assert!(!removal.may_stop(WAIT_MAX * 2), "no confirmation");
-        removal.add(notice(1, 10, &[1, 2, 3]), Duration::ZERO);
+        assert!(
+            !removal.may_stop(CONFIRMATION_TIMEOUT * 2),
+            "no confirmation"
+        );
+        removal.record(notice(1, 10, &[1, 2, 3]), Duration::ZERO);
         assert!(!removal.may_stop(Duration::ZERO));
         // The voter set has changed, so confirmations from former voters no longer count.
-        removal.add(notice(4, 20, &[4, 5]), Duration::ZERO);
-        removal.add(notice(2, 10, &[1, 2, 3]), Duration::ZERO);
+        removal.record(notice(4, 20, &[4, 5]), Duration::ZERO);
+        removal.record(notice(2, 10, &[1, 2, 3]), Duration::ZERO);
         assert!(!removal.may_stop(Duration::ZERO));
         assert_eq!(removal.voters().len(), 2);
-        removal.add(notice(5, 20, &[4, 5]), Duration::ZERO);
+        removal.record(notice(5, 20, &[4, 5]), Duration::ZERO);
         assert!(removal.may_stop(Duration::ZERO));
     }
 
@@ -102,8 +106,8 @@ mod tests {
     fn removed_replica_stops_after_a_timeout_without_a_majority() {
         let mut removal = RemovalConfirmations::default();
         let started = Duration::from_secs(7);
-        removal.add(notice(1, 10, &[1, 2]), started);
-        assert!(!removal.may_stop(started + WAIT_MAX - Duration::from_millis(1)));
-        assert!(removal.may_stop(started + WAIT_MAX));
+        removal.record(notice(1, 10, &[1, 2]), started);
+        assert!(!removal.may_stop(started + CONFIRMATION_TIMEOUT - Duration::from_millis(1)));
+        assert!(removal.may_stop(started + CONFIRMATION_TIMEOUT));
     }
 }

@@ -74,7 +74,7 @@ impl Priority {
     }
 
     /// Returns the queue capacity available at this priority, given the `normal` capacity.
-    pub(super) fn permits(self, normal: usize) -> usize {
+    pub(super) fn queue_capacity(self, normal: usize) -> usize {
         match self {
             Self::Normal => normal,
             Self::High => normal + RESERVED_SLOTS,

@@ -1,22 +1,23 @@
 //! Decides whether this replica can serve clients (pure).
 //!
-//! A replica is *current* if it has a leader and is persisting that leader's entries. One that
-//! isn't current only stops serving if another replica is, so clients are never turned away without
-//! a better option. After quorum loss, no replica is current and all of them keep serving their
-//! last views.
+//! A replica is *current* if it has a leader and is persisting that leader's entries. Clients
+//! should only be turned away if they have somewhere better to go, so a replica stops serving when
+//! it isn't current and it knows that a peer is current. After quorum loss, no replica is current,
+//! so all of them keep serving their last views.
 
 use std::time::Duration;
 
 use trimtab_registry::replica::ReplicaId;
 
 /// How long a replica keeps serving after it stops being current. Longer than a normal election.
-const GRACE: Duration = Duration::from_secs(2);
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// Grace period for a leader that may have been deposed without noticing. It's short because the
-/// keepalives it acknowledges never reach the new leader.
-const LEADER_GRACE: Duration = Duration::from_millis(300);
+/// Grace period for a replica that still considers itself the leader. If it has been deposed, the
+/// keepalives it acknowledges never reach the new leader, so this period is short.
+const LEADER_GRACE_PERIOD: Duration = Duration::from_millis(300);
 
-/// How long a peer's status stays valid, so that one lost response doesn't bring clients back.
+/// How long a peer is assumed to stay current after it last said so. This keeps a single lost
+/// response from making this replica serve clients again.
 const PEER_STATUS_TTL: Duration = Duration::from_secs(2);
 
 /// Whether this replica can serve.
@@ -29,36 +30,56 @@ pub enum Serving {
     No { leader: ReplicaId },
 }
 
-/// Tracks whether this replica and its peers are current. Times are relative to an arbitrary fixed
-/// origin.
+/// Tracks whether this replica and its peers are current.
+///
+/// All times are durations since a fixed origin chosen by the caller. In the server, that's when
+/// the health check task started.
 #[derive(Debug, Default)]
 pub struct ServingCheck {
     /// When the grace period ends, or `None` while this replica is current.
     grace_deadline: Option<Duration>,
-    /// When a peer was last seen to be current, and the leader it reported.
-    other: Option<(Duration, ReplicaId)>,
+    /// The peer most recently seen to be current. Cleared when this replica is current again.
+    current_peer: Option<CurrentPeer>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct CurrentPeer {
+    seen_at: Duration,
+    /// The leader that the peer was following.
+    leader: ReplicaId,
 }
 
 impl ServingCheck {
-    /// Records this replica's state and returns whether to poll its peers.
+    /// Records this replica's state and returns whether to poll its peers. Polling begins once the
+    /// replica has gone a full grace period without being current.
     pub fn observe(&mut self, now: Duration, is_current: bool, is_leader: bool) -> bool {
         if is_current {
             *self = Self::default();
             return false;
         }
-        let grace = if is_leader { LEADER_GRACE } else { GRACE };
+        let grace = if is_leader {
+            LEADER_GRACE_PERIOD
+        } else {
+            GRACE_PERIOD
+        };
         let grace_deadline = *self.grace_deadline.get_or_insert(now + grace);
         grace_deadline <= now
     }
 
     /// Records that a peer is current and following a leader other than this replica.
     pub fn record_current_peer(&mut self, now: Duration, leader: ReplicaId) {
-        self.other = Some((now, leader));
+        self.current_peer = Some(CurrentPeer {
+            seen_at: now,
+            leader,
+        });
     }
 
+    /// Returns [`Serving::No`] if a peer was recently seen to be current, and otherwise `Yes`.
     pub fn serving(&self, now: Duration) -> Serving {
-        match self.other {
-            Some((at, leader)) if now < at + PEER_STATUS_TTL => Serving::No { leader },
+        match self.current_peer {
+            Some(CurrentPeer { seen_at, leader }) if now < seen_at + PEER_STATUS_TTL => {
+                Serving::No { leader }
+            }
             _ => Serving::Yes,
         }
     }

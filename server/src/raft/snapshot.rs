@@ -47,6 +47,7 @@ impl SnapshotJob {
 /// A snapshot read or write that can run on any thread.
 #[derive(Debug)]
 pub struct SnapshotTask {
+    /// The task's sequence number, used to ignore the results of abandoned tasks.
     pub(super) number: u64,
     pub(super) files: SnapshotFiles,
     pub(super) work: SnapshotWork,
@@ -56,6 +57,7 @@ pub struct SnapshotTask {
 pub(super) enum SnapshotWork {
     /// Encode and write a local snapshot.
     Write(SnapshotJob),
+    /// Read a snapshot file into a message that's waiting to be sent to a follower.
     Read(Box<Message>, SnapshotFile),
 }
 

@@ -10,7 +10,7 @@ use trimtab_proto::internal::v1::SnapshotHead;
 pub const SNAPSHOT_BYTES_MAX: u64 = 1 << 36;
 
 /// Maximum buffer size to preallocate before any data arrives.
-const RESERVED_BYTES_MAX: u64 = 16 << 20;
+const PREALLOCATED_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
@@ -29,6 +29,7 @@ pub struct SnapshotReceiver {
     message: Message,
     data: BytesMut,
     claimed: u64,
+    /// The checksum that the header announced for the complete data.
     checksum: u64,
 }
 
@@ -46,7 +47,7 @@ impl SnapshotReceiver {
             .filter(|message| message.snapshot.is_some())
             .ok_or(TransferError::NoMessage)?;
 
-        let reserved = head.data_length.min(RESERVED_BYTES_MAX);
+        let reserved = head.data_length.min(PREALLOCATED_BYTES_MAX);
         Ok(Self {
             message,
             data: BytesMut::with_capacity(usize::try_from(reserved).unwrap_or(0)),

@@ -15,7 +15,7 @@ use trimtab_registry::replica::ReplicaId;
 
 use super::config::ReplicaConfig;
 use super::error::FatalError;
-use super::handle::{CALLER_INPUTS_MAX, Handle, Inner, READS_MAX};
+use super::handle::{CLIENT_WEIGHT_MAX, Handle, Inner, READS_MAX};
 use super::membership::{Member, cluster_id};
 use super::message::{self, MessageError};
 use super::snapshot_thread;
@@ -36,7 +36,10 @@ use crate::tasks::panic_message;
 
 /// Input queue capacity. It exceeds the client request limit so that peer heartbeats get through
 /// under any client load.
-const INPUTS_MAX: usize = CALLER_INPUTS_MAX + RESERVED_SLOTS + 1_024;
+const INPUTS_MAX: usize = CLIENT_WEIGHT_MAX + RESERVED_SLOTS + INTERNAL_SLOTS;
+
+/// Queue slots left for inputs that don't come from clients, such as peer messages.
+const INTERNAL_SLOTS: usize = 1_024;
 
 /// Marker file containing the [`FatalError::Diverged`] message.
 ///
@@ -169,7 +172,7 @@ fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
         status.fatal = fatal;
     });
     let last = raft_loop.status.borrow().clone();
-    raft_loop.ready_handler.ended(&last);
+    raft_loop.ready_handler.report_final_status(&last);
 }
 
 /// Initializes an empty data directory for a new cluster. Every initial member writes the same

@@ -53,7 +53,7 @@ pub struct ConsensusStatus {
     pub members: Arc<Members>,
     /// Number of peer messages dropped because the queue was full.
     pub dropped_messages: u64,
-    /// Describes the disk failure that has suspended Raft, if any. Until the disk recovers,
+    /// Describes the disk failure that has halted Raft, if any. Until the disk recovers,
     /// `leader_id` is the sender of the last heartbeat.
     pub halted: Option<String>,
     /// Whether the process stalled long enough to miss an election and hasn't confirmed the leader

@@ -21,12 +21,12 @@ impl Ticker {
         }
     }
 
-    pub(super) fn until_next(&self, now: Instant) -> Duration {
+    pub(super) fn time_until_next_tick(&self, now: Instant) -> Duration {
         self.next.saturating_duration_since(now)
     }
 
     /// Returns the number of ticks since the last call, dropping any beyond [`TICK_BURST_MAX`].
-    pub(super) fn due(&mut self, now: Instant) -> u32 {
+    pub(super) fn take_due(&mut self, now: Instant) -> u32 {
         let mut due = 0;
         while self.next <= now && due < TICK_BURST_MAX {
             due += 1;
@@ -49,15 +49,15 @@ mod tests {
         let start = Instant::now();
         let tick = Duration::from_millis(50);
         let mut ticker = Ticker::new(tick, start);
-        assert_eq!(ticker.due(start), 0);
-        assert_eq!(ticker.until_next(start), tick);
-        assert_eq!(ticker.due(start + tick), 1);
-        assert_eq!(ticker.due(start + tick), 0);
-        assert_eq!(ticker.due(start + tick * 3), 2);
+        assert_eq!(ticker.take_due(start), 0);
+        assert_eq!(ticker.time_until_next_tick(start), tick);
+        assert_eq!(ticker.take_due(start + tick), 1);
+        assert_eq!(ticker.take_due(start + tick), 0);
+        assert_eq!(ticker.take_due(start + tick * 3), 2);
         let later = start + Duration::from_secs(3600);
-        assert_eq!(ticker.due(later), TICK_BURST_MAX);
-        assert_eq!(ticker.due(later), 0);
-        assert_eq!(ticker.until_next(later), tick);
-        assert_eq!(ticker.due(later + tick), 1);
+        assert_eq!(ticker.take_due(later), TICK_BURST_MAX);
+        assert_eq!(ticker.take_due(later), 0);
+        assert_eq!(ticker.time_until_next_tick(later), tick);
+        assert_eq!(ticker.take_due(later + tick), 1);
     }
 }

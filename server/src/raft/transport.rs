@@ -41,8 +41,8 @@ pub use identify::identify_at;
 
 /// Maximum gRPC message size between replicas, enforced on both ends.
 ///
-/// A Raft batch is at most twice [`stream::BATCH_BYTES_MAX`] plus one entry. The extra headroom is
-/// for keepalive batches.
+/// A Raft batch is at most twice [`stream::BATCH_BYTES_TARGET`] plus one entry. The extra headroom
+/// is for keepalive batches.
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 
 /// Peer connect timeout. Kept short because replicas are close together and proposals wait on the
@@ -108,7 +108,7 @@ struct Inner {
     local: LocalReplica,
     address_book: RwLock<AddressBook>,
     /// Incremented on every address book change, so that streams can detect changes cheaply.
-    changes: AtomicU64,
+    address_book_version: AtomicU64,
     table: watch::Sender<PeerTable>,
     /// Triggers an early round of heartbeats.
     refresh: Notify,
@@ -126,7 +126,7 @@ struct Peer {
     /// A dedicated client for the Raft message stream.
     raft: PeerClient<Channel>,
     /// The client for unary RPCs.
-    requests: PeerClient<Channel>,
+    unary_client: PeerClient<Channel>,
     channel: Channel,
     /// Whether the last heartbeat or query to this peer failed.
     is_unresponsive: Arc<AtomicBool>,
@@ -166,7 +166,7 @@ impl Peers {
             inner: Arc::new(Inner {
                 local,
                 address_book: RwLock::new(address_book),
-                changes: AtomicU64::new(0),
+                address_book_version: AtomicU64::new(0),
                 table: watch::Sender::default(),
                 refresh: Notify::new(),
                 runtime,
@@ -178,7 +178,7 @@ impl Peers {
     /// Replaces the member list, skipping this replica. Connections are established lazily.
     pub fn set_members(&self, members: impl Iterator<Item = (ReplicaId, Member)>) {
         let mut address_book = self.write();
-        let mut before = std::mem::take(&mut address_book.members);
+        let mut previous_members = std::mem::take(&mut address_book.members);
         for (id, mut contact) in members.filter(|(id, _)| *id != self.inner.local.id) {
             // A configured address overrides the one in the log, and an address announced by the
             // member overrides both.
@@ -192,7 +192,9 @@ impl Peers {
             }
 
             // Reuse existing connections if the address and disk ID are unchanged.
-            let kept = before.remove(&id).filter(|peer| peer.contact == contact);
+            let kept = previous_members
+                .remove(&id)
+                .filter(|peer| peer.contact == contact);
             if let Some(peer) = kept.or_else(|| self.inner.open(id, contact)) {
                 address_book.members.insert(id, peer);
             }
@@ -206,7 +208,9 @@ impl Peers {
         } = &mut *address_book;
         non_members.retain(|id, _| !members.contains_key(id));
         announced.retain(|id, _| members.contains_key(id));
-        self.inner.changes.fetch_add(1, Ordering::Release);
+        self.inner
+            .address_book_version
+            .fetch_add(1, Ordering::Release);
     }
 
     /// Records the address announced by a sender, which may be a member that moved or a replica
@@ -260,7 +264,9 @@ impl Peers {
             }
         }
 
-        self.inner.changes.fetch_add(1, Ordering::Release);
+        self.inner
+            .address_book_version
+            .fetch_add(1, Ordering::Release);
     }
 
     pub fn ids(&self) -> Vec<ReplicaId> {
@@ -321,7 +327,7 @@ impl Peers {
             cluster_id: self.inner.local.cluster_id,
             ..request
         };
-        let mut client = peer.requests.clone();
+        let mut client = peer.unary_client.clone();
         let call = client.forward_keepalives(request);
         error::with_timeout(
             FORWARD_KEEPALIVES_TIMEOUT,
@@ -337,7 +343,7 @@ impl Peers {
         let peer = self.peer(id)?;
         let local = &self.inner.local;
         identify(
-            peer.requests,
+            peer.unary_client,
             id,
             &peer.contact.address,
             local.id,
@@ -354,8 +360,9 @@ impl Peers {
             .ok_or(PeerError::Unknown { id })
     }
 
-    /// Returns the destination for messages to `id`: a non-member if one was the last to use that
-    /// ID, or else the member.
+    /// Returns the destination for messages to `id`. This is normally the member with that ID. If a
+    /// non-member has sent messages under the same ID more recently, replies go to the non-member
+    /// instead.
     fn recipient(&self, id: ReplicaId) -> Option<Peer> {
         let address_book = self.read();
         let peer = address_book
@@ -365,8 +372,8 @@ impl Peers {
         peer.cloned()
     }
 
-    fn changes(&self) -> u64 {
-        self.inner.changes.load(Ordering::Acquire)
+    fn address_book_version(&self) -> u64 {
+        self.inner.address_book_version.load(Ordering::Acquire)
     }
 
     fn read(&self) -> RwLockReadGuard<'_, AddressBook> {
@@ -399,7 +406,7 @@ impl Inner {
             id,
             contact,
             raft: client(channel_on(&self.raft_runtime)),
-            requests: client(channel.clone()),
+            unary_client: client(channel.clone()),
             channel,
             is_unresponsive: Arc::default(),
         })

@@ -49,7 +49,7 @@ struct Polling {
 impl Host {
     /// Adds a caller's load report to this replica's totals.
     pub(crate) fn count_requests(&self, loads: Vec<(Subject, Load)>) {
-        self.reports.report(self.uptime(), None, loads);
+        self.reports.record_report(self.uptime(), None, loads);
     }
 
     /// Finishes a poll that has timed out, or ticks the controller when due.
@@ -109,9 +109,9 @@ impl Host {
         };
         let is_planted = self.setup.planted == Some(PlantedBug::IntervalCountsTwice);
         if is_planted && self.rollouts.polls.is_multiple_of(4) {
-            polling.poll.add(replica, Some(totals.clone()));
+            polling.poll.record(replica, Some(totals.clone()));
         }
-        polling.poll.add(replica, Some(totals));
+        polling.poll.record(replica, Some(totals));
         polling.waits_for.remove(&replica);
         if polling.waits_for.is_empty() {
             self.analyze();
@@ -126,7 +126,7 @@ impl Host {
             return;
         };
         for silent in polling.waits_for {
-            polling.poll.add(silent, None);
+            polling.poll.record(silent, None);
         }
         for decision in controller.analyze(
             &polling.registry,

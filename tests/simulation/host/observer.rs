@@ -121,7 +121,7 @@ impl ApplyListener for Observer {
     }
 
     fn restored(&mut self, registry: &Registry) {
-        self.lessor().inner.restored(registry);
+        self.lessor().inner.on_restored(registry);
         self.views.replace(registry);
         while self.views.wake_batch() {}
     }

@@ -224,7 +224,7 @@ impl Host {
             return None;
         }
         let now = Duration::from_millis(self.now);
-        self.removal.add(notice, now);
+        self.removal.record(notice, now);
         self.removal.may_stop(now).then_some(Input::Removed)
     }
 

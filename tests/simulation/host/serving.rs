@@ -521,7 +521,7 @@ impl Host {
             since: collection.since,
             members: collection.members,
             // Require every response, since an unresponsive replica's callers aren't modeled.
-            is_complete: acks.complete()
+            is_complete: acks.is_complete()
                 && !collection.is_behind
                 && collection.waits_for.is_empty(),
         };

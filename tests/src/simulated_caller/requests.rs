@@ -59,7 +59,7 @@ impl Caller {
         let picked = pick(&service.picker, choice, tried, &attempts.affinity, now, rng);
         let (endpoint, context) = picked?;
         Some(Picked {
-            call: endpoint.request_started(None, context.bucket, context.follows_weights, now),
+            call: endpoint.record_request_start(None, context.bucket, context.follows_weights, now),
             endpoint: Arc::clone(endpoint),
             context,
         })
@@ -76,7 +76,7 @@ impl Caller {
     ) -> bool {
         let endpoint = picked.endpoint;
         let now = self.origin + now;
-        let is_suspicious = endpoint.request_ended(&picked.call, outcome, now);
+        let is_suspicious = endpoint.record_request_end(&picked.call, outcome, now);
         if outcome != Outcome::Success {
             attempts.choice = Some(GroupChoice::Retry {
                 group: Arc::clone(&endpoint.group),

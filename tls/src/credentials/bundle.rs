@@ -39,17 +39,21 @@ impl Bundle {
             .unwrap_or(Validity::UNLIMITED)
     }
 
-    /// Returns whether any CA expires after `time`.
-    pub(super) fn outlasts(&self, time: u64) -> bool {
-        self.0.iter().any(|(_, validity)| validity.not_after > time)
+    /// Returns whether any CA expires after the given time.
+    pub(super) fn has_ca_expiring_after(&self, unix_seconds: u64) -> bool {
+        self.0
+            .iter()
+            .any(|(_, validity)| validity.not_after > unix_seconds)
     }
 
-    /// Returns the CAs to trust at `now`, dropping those past their grace period.
+    /// Returns the CAs to trust at `now` (in Unix seconds), dropping those past their grace period.
     ///
-    /// Two exceptions prevent a lockout. Nothing is dropped unless some CA is still valid, and
-    /// `own_ca` is always kept. Without the latter, adding a new CA to a cluster running on an
-    /// expired one would make its replicas reject each other.
-    pub(super) fn trusted(
+    /// Two exceptions prevent a lockout:
+    ///
+    /// - If no CA is currently valid, every CA is kept.
+    /// - `own_ca`, which issued this process's certificate, is always kept. Otherwise, adding a new
+    ///   CA to a cluster whose CA has expired would make the replicas reject each other.
+    pub(super) fn trusted_roots(
         &self,
         own_ca: &TrustAnchor<'_>,
         max_grace: Duration,

@@ -13,11 +13,11 @@ use super::bundle::Bundle;
 use super::{
     CA_FILE, CERTIFICATE_FILE, KEY_FILE, LoadedCredentials, PROVIDER, Settings, TlsError, now,
 };
-use crate::ca_file::{self, certificates, check_unencrypted, roots};
+use crate::ca_file::{self, check_unencrypted, parse_certificates, parse_roots};
 use crate::certificate::Certificate;
 use crate::path::{self, Usage};
 
-const READ_INTERVAL: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of consecutive failed reloads before a problem is reported. The files are replaced one at
 /// a time, so a single reload can see a new key with the old certificate.
@@ -25,7 +25,7 @@ const FAILURES_MIN: u32 = 2;
 
 /// Seconds to wait after a new certificate becomes valid before using it, in case peers' clocks are
 /// behind.
-const CLOCK_MARGIN: u64 = 5;
+const CLOCK_MARGIN_SECONDS: u64 = 5;
 
 /// The active credentials and their reload state.
 #[derive(Debug)]
@@ -35,8 +35,9 @@ pub(super) struct Files {
     pub(super) loaded: Arc<LoadedCredentials>,
     /// The last reload error and the number of consecutive failures.
     problem: Option<(TlsError, u32)>,
-    /// Start time of the last deferred certificate, used to log the deferral only once.
-    announced: Option<u64>,
+    /// When the last deferred certificate becomes valid, in Unix seconds. Used to log each deferral
+    /// only once.
+    deferred_valid_from: Option<u64>,
 }
 
 /// The raw contents of the credential files.
@@ -55,7 +56,7 @@ impl Files {
             loaded: Arc::new(contents.parse(settings)?),
             contents,
             problem: None,
-            announced: None,
+            deferred_valid_from: None,
         })
     }
 
@@ -65,9 +66,9 @@ impl Files {
         (*failures >= FAILURES_MIN).then(|| error.clone())
     }
 
-    /// Reloads the files, at most once per [`READ_INTERVAL`].
+    /// Reloads the files, at most once per [`RELOAD_INTERVAL`].
     pub(super) fn refresh(&mut self, settings: &Settings) {
-        if self.read_at.elapsed() < READ_INTERVAL {
+        if self.read_at.elapsed() < RELOAD_INTERVAL {
             return;
         }
         self.read_at = Instant::now();
@@ -85,7 +86,9 @@ impl Files {
     /// Applies CA expiry, which must take effect even if the files are unchanged or unreadable.
     fn update_trust(&mut self) {
         let loaded = &self.loaded;
-        let trusted = loaded.bundle.trusted(&loaded.ca, loaded.max_grace, now());
+        let trusted = loaded
+            .bundle
+            .trusted_roots(&loaded.ca, loaded.max_grace, now());
         if trusted.roots == loaded.roots.roots {
             return;
         }
@@ -113,12 +116,12 @@ impl Files {
         }
 
         // Peers with slower clocks would reject a certificate that has only just become valid. Wait
-        // for `CLOCK_MARGIN`, unless the old certificate expires first.
+        // for `CLOCK_MARGIN_SECONDS`, unless the old certificate expires first.
         let now = now();
         let old_expiry = self.loaded.certificate.not_after;
-        let switch_at = (new.valid_from + CLOCK_MARGIN).min(old_expiry.max(new.valid_from));
+        let switch_at = (new.valid_from + CLOCK_MARGIN_SECONDS).min(old_expiry.max(new.valid_from));
         if now < switch_at && read.certificate != self.contents.certificate {
-            return self.wait_for(new.valid_from, read.ca, settings);
+            return self.defer_certificate(new.valid_from, read.ca, settings);
         }
 
         let directory = settings.directory.display();
@@ -132,7 +135,7 @@ impl Files {
     /// Keeps using the old certificate until the new one is valid.
     ///
     /// The new CA bundle takes effect immediately, provided that the old certificate chains to it.
-    fn wait_for(
+    fn defer_certificate(
         &mut self,
         valid_from: u64,
         ca: Vec<u8>,
@@ -161,7 +164,7 @@ impl Files {
             ));
         }
 
-        if self.announced.replace(valid_from) != Some(valid_from) {
+        if self.deferred_valid_from.replace(valid_from) != Some(valid_from) {
             let directory = settings.directory.display();
             tracing::info!(%directory, valid_in_s, "waiting for new certificate to become valid");
         }
@@ -182,11 +185,11 @@ impl Contents {
     fn parse(&self, settings: &Settings) -> Result<LoadedCredentials, TlsError> {
         let directory = &settings.directory;
         let invalid = |reason: String| settings.error(CERTIFICATE_FILE, reason);
-        let chain = certificates(&directory.join(CERTIFICATE_FILE), &self.certificate)?;
+        let chain = parse_certificates(&directory.join(CERTIFICATE_FILE), &self.certificate)?;
         let leaf = &chain[0];
         let intermediates = &chain[1..];
         let certificate = Certificate::parse(leaf).map_err(|error| invalid(error.to_string()))?;
-        let (roots, validities) = roots(&directory.join(CA_FILE), &self.ca)?;
+        let (roots, validities) = parse_roots(&directory.join(CA_FILE), &self.ca)?;
 
         check_unencrypted(&directory.join(KEY_FILE), &self.key)?;
         let key = PrivateKeyDer::from_pem_slice(&self.key)
@@ -203,17 +206,18 @@ impl Contents {
 
         let bundle = Bundle::new(&roots, validities);
         let ca_expiry = |ca: &TrustAnchor<'_>| bundle.validity_of(ca).not_after;
-        let path_for = |usage| path::best(leaf, intermediates, &roots, usage, now(), ca_expiry);
+        let path_for =
+            |usage| path::find_best(leaf, intermediates, &roots, usage, now(), ca_expiry);
 
-        // Verify our own certificate the way peers will, so that one they would reject never
-        // replaces a working one.
+        // Verify our own certificate the way peers will, so that a working certificate is never
+        // replaced by one that peers would reject.
         let path = path_for(Usage::Client).map_err(|error| invalid(error.to_string()))?;
         if settings.revoked.contains(&certificate.identity) {
             let identity = certificate.identity;
             return Err(invalid(format!("identity {identity} was revoked")));
         }
 
-        let trusted = bundle.trusted(&path.ca, settings.max_grace, now());
+        let trusted = bundle.trusted_roots(&path.ca, settings.max_grace, now());
         Ok(LoadedCredentials {
             certificate: Certificate {
                 not_after: path.validity.not_after,
@@ -227,7 +231,7 @@ impl Contents {
             roots: Arc::new(trusted),
             max_grace: settings.max_grace,
             revoked: settings.revoked.clone(),
-            expired: settings.expired.clone(),
+            expired_clients: settings.expired_clients.clone(),
         })
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{MappingError, NAME, Role, RoleMapping};
+use super::{MappingError, PLACEHOLDER, Role, RoleMapping};
 
 /// A `ROLE=group:NAME` mapping. The group `*` matches every user.
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ impl GroupMapping {
     pub(super) fn parse(text: &str) -> Option<Result<Self, MappingError>> {
         let (role, group) = text.split_once("=group:")?;
         let grant = match (role, Role::parse(role)) {
-            _ if group.is_empty() || text.contains(NAME) => None,
+            _ if group.is_empty() || text.contains(PLACEHOLDER) => None,
             ("reader", _) => Some(Grant::Reader),
             ("operator", _) => Some(Grant::Operator),
             (_, Ok(Role::Deployer(services))) => Some(Grant::Deployer(services)),

@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 use crate::fixtures::Instance;
 
 /// Maximum number of keepalives in flight on a stream.
-const KEEPALIVES_IN_FLIGHT: usize = 1_000;
+const KEEPALIVES_IN_FLIGHT_MAX: usize = 1_000;
 
 /// A client with one or more connections.
 #[derive(Debug)]
@@ -35,26 +35,26 @@ impl EtcdClient {
         Ok(Self { channels })
     }
 
-    fn kv(&self, connection: usize) -> KvClient<Channel> {
+    fn kv_client(&self, connection: usize) -> KvClient<Channel> {
         let client = KvClient::new(self.channels.get(connection));
         client.max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
-    fn leases(&self, connection: usize) -> LeaseClient<Channel> {
+    fn lease_client(&self, connection: usize) -> LeaseClient<Channel> {
         LeaseClient::new(self.channels.get(connection))
     }
 
-    async fn grant(&self, connection: usize, ttl: Duration) -> Result<i64> {
+    async fn grant_lease(&self, connection: usize, ttl: Duration) -> Result<i64> {
         let ttl = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
         let request = LeaseGrantRequest { ttl, id: 0 };
-        let granted = self.leases(connection).lease_grant(request).await;
+        let granted = self.lease_client(connection).lease_grant(request).await;
         let granted = granted.map_err(Error::call("grant a lease"))?;
         Ok(granted.into_inner().id)
     }
 }
 
 /// Builds a request that stores the same instance data as Trimtab, encoded as JSON.
-fn put(instance: &Instance, lease: i64) -> PutRequest {
+fn put_request(instance: &Instance, lease: i64) -> PutRequest {
     let value = serde_json::json!({
         "group": instance.group,
         "address": instance.address.to_string(),
@@ -82,8 +82,11 @@ impl Client for EtcdClient {
         instance: &Instance,
         ttl: Duration,
     ) -> Result<Lease> {
-        let lease = self.grant(connection, ttl).await?;
-        let response = self.kv(connection).put(put(instance, lease)).await;
+        let lease = self.grant_lease(connection, ttl).await?;
+        let response = self
+            .kv_client(connection)
+            .put(put_request(instance, lease))
+            .await;
         response.map_err(Error::call("write a key"))?;
         Ok(Lease {
             instance: instance.clone(),
@@ -98,12 +101,14 @@ impl Client for EtcdClient {
         instances: &[Instance],
         ttl: Duration,
     ) -> Result<()> {
-        let lease = self.grant(connection, ttl).await?;
+        let lease = self.grant_lease(connection, ttl).await?;
         let operation = |instance| RequestOp {
-            request: Some(request_op::Request::RequestPut(put(instance, lease))),
+            request: Some(request_op::Request::RequestPut(put_request(
+                instance, lease,
+            ))),
         };
         let success = instances.iter().map(operation).collect();
-        let response = self.kv(connection).txn(TxnRequest { success }).await;
+        let response = self.kv_client(connection).txn(TxnRequest { success }).await;
         response.map(drop).map_err(Error::call("write a batch"))
     }
 
@@ -115,7 +120,7 @@ impl Client for EtcdClient {
             range_end: range_end.into(),
             serializable: true,
         };
-        let response = self.kv(connection).range(request).await;
+        let response = self.kv_client(connection).range(request).await;
         let response = response.map_err(Error::call("look up a service"))?;
         Ok(LookupResponse::Instances(response.into_inner().kvs.len()))
     }
@@ -126,13 +131,13 @@ impl Client for EtcdClient {
         connection: usize,
         leases: &[Lease],
     ) -> Result<Box<dyn KeepaliveStream>> {
-        let (requests, receiver) = mpsc::channel(KEEPALIVES_IN_FLIGHT);
+        let (requests, receiver) = mpsc::channel(KEEPALIVES_IN_FLIGHT_MAX);
         let leases: Vec<i64> = leases.iter().map(|lease| lease.id.cast_signed()).collect();
         // etcd opens the response stream only when it responds to the first keepalive.
         let first = LeaseKeepAliveRequest { id: leases[0] };
         let sent = requests.send(first).await;
         sent.map_err(Error::other("send a keepalive"))?;
-        let mut client = self.leases(connection);
+        let mut client = self.lease_client(connection);
         let responses = client.lease_keep_alive(ReceiverStream::new(receiver)).await;
         let mut stream = EtcdKeepalives {
             leases,
@@ -153,7 +158,7 @@ impl Client for EtcdClient {
             value: weights.to_string().into(),
             lease: 0,
         };
-        let response = self.kv(0).put(request).await;
+        let response = self.kv_client(0).put(request).await;
         let response = response.map_err(Error::call("write a key"))?.into_inner();
         Ok(response
             .header
@@ -216,7 +221,7 @@ impl EtcdKeepalives {
 impl KeepaliveStream for EtcdKeepalives {
     async fn renew_all(&mut self) -> Result<()> {
         let leases = self.leases.clone();
-        for chunk in leases.chunks(KEEPALIVES_IN_FLIGHT) {
+        for chunk in leases.chunks(KEEPALIVES_IN_FLIGHT_MAX) {
             for &id in chunk {
                 let sent = self.requests.send(LeaseKeepAliveRequest { id }).await;
                 sent.map_err(Error::other("send a keepalive"))?;

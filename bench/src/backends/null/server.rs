@@ -18,28 +18,32 @@ use trimtab_proto::v1::{
     AcksRequest, AcksResponse, AdjustInstanceRequest, AdjustInstanceResponse, DeregisterRequest,
     DeregisterResponse, DescribeAllRequest, DescribeAllResponse, DescribeRequest, DescribeResponse,
     ForgetRequest, ForgetResponse, GetRevisionRequest, GetRevisionResponse, GetRouteRequest,
-    GetRouteResponse, Group, GroupWeight, HistoryRequest, HistoryResponse, KeepaliveRequest,
-    KeepaliveResponse, ListServicesRequest, ListServicesResponse, RegisterBatchRequest,
-    RegisterBatchResponse, RegisterBatchResult, RegisterRequest, RegisterResponse, ResolveRequest,
-    ResolveResponse, RollbackRequest, RollbackResponse, Route, SetStatusRequest, SetStatusResponse,
-    ShiftRequest, ShiftResponse, TeardownRequest, TeardownResponse, View, ViewUpdate, WatchRequest,
-    WatchResponse, register_batch_result, resolve_response, watch_request, watch_response,
+    GetRouteResponse, Group, GroupState, GroupWeight, HistoryRequest, HistoryResponse,
+    KeepaliveRequest, KeepaliveResponse, ListServicesRequest, ListServicesResponse,
+    RegisterBatchRequest, RegisterBatchResponse, RegisterBatchResult, RegisterRequest,
+    RegisterResponse, ResolveRequest, ResolveResponse, RollbackRequest, RollbackResponse, Route,
+    SetStatusRequest, SetStatusResponse, ShiftRequest, ShiftResponse, TeardownRequest,
+    TeardownResponse, View, ViewUpdate, WatchRequest, WatchResponse, register_batch_result,
+    resolve_response, watch_request, watch_response,
 };
 
 use crate::backends::trimtab::client::wire_instance;
 use crate::error::{Error, Result};
 use crate::fixtures::{Instance, group_name};
 
+/// The weight of a group that receives all traffic.
+const TOTAL_BASIS_POINTS: u32 = 10_000;
+
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = std::result::Result<T, Status>> + Send>>;
 type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
 /// Server state shared by all connections.
 #[derive(Clone, Debug)]
-struct Null {
+struct NullServer {
     /// The encoded view of a service with 2 instances.
-    small: Bytes,
+    small_view: Bytes,
     /// The encoded view of a service with 100 instances.
-    large: Bytes,
+    large_view: Bytes,
     /// The current revision, incremented by every shift.
     revision: Arc<watch::Sender<u64>>,
 }
@@ -47,25 +51,26 @@ struct Null {
 pub(super) async fn serve(address: SocketAddr) -> Result<()> {
     let listener = TcpListener::bind(address).await;
     let listener = listener.map_err(Error::io(format!("listen on {address}")))?;
-    let null = Null {
-        small: view(2),
-        large: view(100),
+    let server = NullServer {
+        small_view: encode_view(2),
+        large_view: encode_view(100),
         revision: Arc::new(watch::Sender::new(1)),
     };
-    let served = Server::builder()
-        .add_service(RegistrationServer::new(null.clone()))
-        .add_service(DiscoveryServer::new(null.clone()))
-        .add_service(RoutingServer::new(null))
+    let serving = Server::builder()
+        .add_service(RegistrationServer::new(server.clone()))
+        .add_service(DiscoveryServer::new(server.clone()))
+        .add_service(RoutingServer::new(server))
         .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
-    served.await.map_err(Error::other("run the null server"))
+    serving.await.map_err(Error::other("run the null server"))
 }
 
-fn view(instances: usize) -> Bytes {
+/// Encodes the view of a service with one group and the given number of instances.
+fn encode_view(instances: usize) -> Bytes {
     let service = format!("null-x{instances}");
     let instance = |number| wire_instance(&Instance::for_service(&service, number));
     let weights = vec![GroupWeight {
         group: group_name(0),
-        basis_points: 10_000,
+        basis_points: TOTAL_BASIS_POINTS,
     }];
     let view = View {
         revision: 1,
@@ -76,7 +81,7 @@ fn view(instances: usize) -> Bytes {
         route_revision: 1,
         groups: vec![Group {
             name: group_name(0),
-            state: 2,
+            state: GroupState::Active.into(),
         }],
         instances: (0..instances).map(instance).collect(),
         service: service.clone(),
@@ -85,24 +90,25 @@ fn view(instances: usize) -> Bytes {
     trimtab_proto::view::encode(view).view
 }
 
-impl Null {
+impl NullServer {
     /// Returns a view with 100 instances if the service name ends in `-x100`, and 2 otherwise.
-    fn update(&self, service: String, revision: u64) -> ViewUpdate {
+    fn view_update(&self, service: String, revision: u64) -> ViewUpdate {
         let view = if service.ends_with("-x100") {
-            self.large.clone()
+            self.large_view.clone()
         } else {
-            self.small.clone()
+            self.small_view.clone()
         };
         ViewUpdate {
             service,
             revision,
+            // The benchmark's clients don't verify checksums, so any value works.
             checksum: 1,
             view,
         }
     }
 }
 
-fn registered(request: RegisterRequest) -> RegisterResponse {
+fn register_response(request: RegisterRequest) -> RegisterResponse {
     RegisterResponse {
         revision: 1,
         lease: 1,
@@ -112,11 +118,12 @@ fn registered(request: RegisterRequest) -> RegisterResponse {
     }
 }
 
-/// Implements a gRPC service. The methods in the second list return `UNIMPLEMENTED`.
-macro_rules! serve {
+/// Implements a gRPC service for [`NullServer`]. Methods listed in the `unimplemented` block return
+/// `UNIMPLEMENTED`.
+macro_rules! impl_service {
     ($service:ident { $($methods:tt)* } unimplemented { $($name:ident($request:ident) -> $response:ty;)* }) => {
         #[async_trait]
-        impl $service for Null {
+        impl $service for NullServer {
             $($methods)*
             $(async fn $name(&self, _request: Request<$request>) -> RpcResult<$response> {
                 Err(Status::unimplemented("not implemented by the null server"))
@@ -125,10 +132,10 @@ macro_rules! serve {
     };
 }
 
-serve! {
+impl_service! {
     Registration {
         async fn register(&self, request: Request<RegisterRequest>) -> RpcResult<RegisterResponse> {
-            Ok(Response::new(registered(request.into_inner())))
+            Ok(Response::new(register_response(request.into_inner())))
         }
 
         async fn register_batch(
@@ -137,7 +144,7 @@ serve! {
         ) -> RpcResult<RegisterBatchResponse> {
             let requests = request.into_inner().requests.into_iter();
             let results = requests.map(|request| RegisterBatchResult {
-                result: Some(register_batch_result::Result::Registered(registered(request))),
+                result: Some(register_batch_result::Result::Registered(register_response(request))),
             });
             let results = results.collect();
             Ok(Response::new(RegisterBatchResponse { results }))
@@ -157,10 +164,10 @@ serve! {
     }
 }
 
-serve! {
+impl_service! {
     Discovery {
         async fn resolve(&self, request: Request<ResolveRequest>) -> RpcResult<ResolveResponse> {
-            let update = self.update(request.into_inner().service, 1);
+            let update = self.view_update(request.into_inner().service, 1);
             Ok(Response::new(ResolveResponse {
                 result: Some(resolve_response::Result::View(update)),
                 possibly_stale: false,
@@ -171,15 +178,16 @@ serve! {
 
         async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> RpcResult<Self::WatchStream> {
             let mut revision = self.revision.subscribe();
+            // Send the first view as soon as the client subscribes.
             revision.mark_changed();
             let session = WatchSession {
-                null: self.clone(),
+                server: self.clone(),
                 requests: request.into_inner(),
                 revision,
                 service: None,
             };
             let responses = stream::unfold(session, |mut session| async move {
-                let response = session.next().await?;
+                let response = session.next_response().await?;
                 Some((Ok(response), session))
             });
             Ok(Response::new(Box::pin(responses)))
@@ -195,7 +203,7 @@ serve! {
     unimplemented {}
 }
 
-serve! {
+impl_service! {
     Routing {
         async fn shift(&self, _request: Request<ShiftRequest>) -> RpcResult<ShiftResponse> {
             self.revision.send_modify(|revision| *revision += 1);
@@ -221,16 +229,18 @@ serve! {
     }
 }
 
+/// A watch stream, which sends a view on subscription and whenever the revision changes.
 struct WatchSession {
-    null: Null,
+    server: NullServer,
     requests: Streaming<WatchRequest>,
     revision: watch::Receiver<u64>,
+    /// The watched service, or `None` until the client subscribes.
     service: Option<String>,
 }
 
 impl WatchSession {
     /// Waits for the next view. Returns `None` if the watcher has closed the stream. Ignores acks.
-    async fn next(&mut self) -> Option<WatchResponse> {
+    async fn next_response(&mut self) -> Option<WatchResponse> {
         loop {
             tokio::select! {
                 request = self.requests.message() => {
@@ -241,7 +251,7 @@ impl WatchSession {
                 changed = self.revision.changed(), if self.service.is_some() => {
                     changed.ok()?;
                     let revision = *self.revision.borrow_and_update();
-                    let update = self.null.update(self.service.clone()?, revision);
+                    let update = self.server.view_update(self.service.clone()?, revision);
                     return Some(WatchResponse {
                         kind: Some(watch_response::Kind::View(update)),
                         possibly_stale: false,

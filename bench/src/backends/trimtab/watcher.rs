@@ -23,7 +23,7 @@ use crate::counting_channel::RESPONSE_BYTES_MAX;
 use crate::error::{Error, Result};
 
 /// Maximum number of queued requests: hello, subscribe and acks.
-const REQUESTS_MAX: usize = 4;
+const REQUESTS_QUEUED_MAX: usize = 4;
 
 /// The fields of a `trimtab.v1.WatchResponse` that a watcher reads.
 #[derive(Message)]
@@ -48,7 +48,7 @@ struct TrimtabWatcher {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
     /// The revision to acknowledge at `ack_at`.
-    unacked: Option<u64>,
+    unacked_revision: Option<u64>,
     ack_at: Pin<Box<Sleep>>,
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn open(
     name: String,
     service: &str,
 ) -> Result<Box<dyn Watcher>> {
-    let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
+    let (requests, receiver) = mpsc::channel(REQUESTS_QUEUED_MAX);
     let hello = Hello {
         caller_id: name.clone(),
         name,
@@ -81,21 +81,21 @@ pub(super) async fn open(
         service: service.to_owned(),
         requests,
         responses: responses.map_err(Error::call("open a watch"))?.into_inner(),
-        unacked: None,
+        unacked_revision: None,
         ack_at: Box::pin(sleep(Duration::ZERO)),
     };
     watcher.next().await?;
     Ok(Box::new(watcher))
 }
 
-async fn send(requests: &mpsc::Sender<WatchRequest>, ask: RequestKind) -> Result<()> {
-    let sent = requests.send(WatchRequest { kind: Some(ask) }).await;
+async fn send(requests: &mpsc::Sender<WatchRequest>, kind: RequestKind) -> Result<()> {
+    let sent = requests.send(WatchRequest { kind: Some(kind) }).await;
     sent.map_err(Error::other("send a watch request"))
 }
 
 impl TrimtabWatcher {
     async fn acknowledge(&mut self) -> Result<()> {
-        let Some(revision) = self.unacked.take() else {
+        let Some(revision) = self.unacked_revision.take() else {
             return Ok(());
         };
         let service = self.service.clone();
@@ -110,7 +110,7 @@ impl Watcher for TrimtabWatcher {
             let response = tokio::select! {
                 biased;
                 response = self.responses.message() => response,
-                () = &mut self.ack_at, if self.unacked.is_some() => {
+                () = &mut self.ack_at, if self.unacked_revision.is_some() => {
                     self.acknowledge().await?;
                     continue;
                 }
@@ -124,11 +124,11 @@ impl Watcher for TrimtabWatcher {
                 break (delta.revision, delta.ack_after_ms);
             }
         };
-        let is_waiting = self.unacked.replace(revision).is_some();
+        let is_ack_scheduled = self.unacked_revision.replace(revision).is_some();
         let ack_at = Instant::now() + Duration::from_millis(ack_after_ms.into());
         if ack_after_ms == 0 {
             self.acknowledge().await?;
-        } else if !is_waiting || ack_at < self.ack_at.deadline() {
+        } else if !is_ack_scheduled || ack_at < self.ack_at.deadline() {
             self.ack_at.as_mut().reset(ack_at);
         }
         Ok(revision)

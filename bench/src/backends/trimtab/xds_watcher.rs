@@ -39,7 +39,7 @@ pub(crate) async fn open(channel: Channel, id: String, service: &str) -> Result<
     };
     let first = DiscoveryRequest {
         node: Some(node),
-        ..request(service, LISTENER)
+        ..discovery_request(service, LISTENER)
     };
     send(&requests, first).await?;
     let mut client = AggregatedDiscoveryServiceClient::new(channel);
@@ -51,18 +51,18 @@ pub(crate) async fn open(channel: Channel, id: String, service: &str) -> Result<
         responses: responses.into_inner(),
     };
     watcher.receive(LISTENER).await?;
-    for kind in [ROUTE, CLUSTER, ENDPOINTS] {
-        send(&watcher.requests, request(service, kind)).await?;
-        watcher.receive(kind).await?;
+    for type_url in [ROUTE, CLUSTER, ENDPOINTS] {
+        send(&watcher.requests, discovery_request(service, type_url)).await?;
+        watcher.receive(type_url).await?;
     }
     Ok(Box::new(watcher))
 }
 
-fn request(service: &str, kind: &str) -> DiscoveryRequest {
+fn discovery_request(service: &str, type_url: &str) -> DiscoveryRequest {
     let cluster = |group| format!("{service}/{}", group_name(group));
     DiscoveryRequest {
-        type_url: kind.to_owned(),
-        resource_names: match kind {
+        type_url: type_url.to_owned(),
+        resource_names: match type_url {
             LISTENER | ROUTE => vec![service.to_owned()],
             _ => vec![cluster(0), cluster(1)],
         },
@@ -76,8 +76,8 @@ async fn send(requests: &mpsc::Sender<DiscoveryRequest>, request: DiscoveryReque
 }
 
 impl XdsWatcher {
-    /// Acks responses until a non-empty one of type `kind` arrives.
-    async fn receive(&mut self, kind: &str) -> Result<()> {
+    /// Acks responses until a non-empty one of type `type_url` arrives.
+    async fn receive(&mut self, type_url: &str) -> Result<()> {
         loop {
             let response = self.responses.message().await;
             let response = response.map_err(Error::call("read an xDS response"))?;
@@ -86,10 +86,10 @@ impl XdsWatcher {
             let ack = DiscoveryRequest {
                 version_info: response.version_info,
                 response_nonce: response.nonce,
-                ..request(&self.service, &response.type_url)
+                ..discovery_request(&self.service, &response.type_url)
             };
             send(&self.requests, ack).await?;
-            if response.type_url == kind && !response.resources.is_empty() {
+            if response.type_url == type_url && !response.resources.is_empty() {
                 return Ok(());
             }
         }

@@ -40,7 +40,7 @@ impl Endpoints {
     /// Creates `count` endpoints in two groups, where the canary has 10% of the endpoints and 1% of
     /// the traffic.
     pub(crate) fn new(count: usize, rules: Vec<wire::Rule>) -> Result<Self, Error> {
-        let mut view = canary(count);
+        let mut view = canary_view(count);
         view.route.get_or_insert_default().rules = rules;
         let view = ReceivedView::decode(&trimtab_proto::view::encode(view))?;
         let caller = CallerInfo {
@@ -57,8 +57,8 @@ impl Endpoints {
         let mut endpoint_set = EndpointSet::new(Arc::new(caller), loads, now);
         endpoint_set.apply_view(Arc::clone(view.view()), Some(1), now, FakeConnection::open);
         for endpoint in endpoint_set.endpoints() {
-            let call = endpoint.request_started(None, None, true, now);
-            let _ = endpoint.request_ended(&call, Outcome::Success, now + LATENCY);
+            let request = endpoint.record_request_start(None, None, true, now);
+            let _ = endpoint.record_request_end(&request, Outcome::Success, now + LATENCY);
         }
         let picker = endpoint_set.picker(now, &mut rand::rng());
         Ok(Self {
@@ -104,7 +104,7 @@ impl Connection for FakeConnection {
     fn close(&self) {}
 }
 
-fn canary(count: usize) -> wire::View {
+fn canary_view(count: usize) -> wire::View {
     let canary = count / 10;
     let groups = [("v1", 9_900, count - canary), ("v2", 100, canary)];
     let instance = |group: &str, number: usize| wire::Instance {

@@ -120,8 +120,8 @@ impl Caller {
                 Ok::<_, Error>(())
             });
         }
-        while let Some(ended) = tasks.join_next().await {
-            ended.map_err(Error::other("join a caller task"))??;
+        while let Some(result) = tasks.join_next().await {
+            result.map_err(Error::other("join a caller task"))??;
         }
 
         Ok((thread_cpu() - started_at).as_nanos() as f64 / (requests_per_task * in_flight) as f64)

@@ -32,10 +32,10 @@ pub(super) struct Requests {
     _registry: FakeRegistry,
 }
 
-struct Item;
+struct StubCatalog;
 
 #[async_trait]
-impl Catalog for Item {
+impl Catalog for StubCatalog {
     async fn get_item(
         &self,
         request: Request<GetItemRequest>,
@@ -65,7 +65,7 @@ impl Requests {
             server.block_on(async {
                 let incoming = TcpIncoming::from(TcpListener::from_std(listener)?);
                 let incoming = incoming.with_nodelay(Some(true));
-                let server = Server::builder().add_service(CatalogServer::new(Item));
+                let server = Server::builder().add_service(CatalogServer::new(StubCatalog));
                 let served = server.serve_with_incoming(incoming).await;
                 served.map_err(std::io::Error::other)
             })
@@ -85,9 +85,15 @@ impl Requests {
     pub(super) fn compare(&self, in_flight: u64, rounds: usize) -> Result<[f64; 3]> {
         let mut times: [Vec<f64>; 3] = Default::default();
         for _ in 0..rounds {
-            times[0].push(self.runtime.block_on(call(&self.channel, in_flight))?);
+            times[0].push(
+                self.runtime
+                    .block_on(measure_requests(&self.channel, in_flight))?,
+            );
             for (times, balancer) in times[1..].iter_mut().zip(&self.balancers) {
-                times.push(self.runtime.block_on(call(balancer, in_flight))?);
+                times.push(
+                    self.runtime
+                        .block_on(measure_requests(balancer, in_flight))?,
+                );
             }
         }
         Ok(times.map(median))
@@ -103,11 +109,11 @@ async fn connect(
     address: SocketAddr,
     registry: &FakeRegistry,
 ) -> Result<(CatalogClient<Channel>, [CatalogClient<Balancer>; 2])> {
-    let failed = "connect a caller";
+    let action = "connect a caller";
     let endpoint =
-        Endpoint::from_shared(format!("http://{address}")).map_err(Error::other(failed))?;
+        Endpoint::from_shared(format!("http://{address}")).map_err(Error::other(action))?;
     let channel = endpoint.tcp_nodelay(true).connect().await;
-    let client = Client::new(&registry.endpoint()).map_err(Error::other(failed))?;
+    let client = Client::new(&registry.endpoint()).map_err(Error::other(action))?;
     let balancer = async |name: &str, groups: &[&str]| {
         let mut service = FakeService::new(name);
         for group in groups {
@@ -117,12 +123,12 @@ async fn connect(
         if let [_, canary] = groups {
             service = service.canary(*canary);
         }
-        registry.publish(service).map_err(Error::other(failed))?;
+        registry.publish(service).map_err(Error::other(action))?;
         let balancer = client
             .service(name)
             .connect()
             .await
-            .map_err(Error::other(failed))?;
+            .map_err(Error::other(action))?;
         Ok::<_, Error>(CatalogClient::new(balancer))
     };
     let balancers = [
@@ -130,14 +136,14 @@ async fn connect(
         balancer("analyzed", &["v1", "v2"]).await?,
     ];
     Ok((
-        CatalogClient::new(channel.map_err(Error::other(failed))?),
+        CatalogClient::new(channel.map_err(Error::other(action))?),
         balancers,
     ))
 }
 
 /// Sends up to [`REQUESTS`] requests and returns the mean thread CPU time per request, in
 /// nanoseconds.
-async fn call<C>(client: &CatalogClient<C>, in_flight: u64) -> Result<f64>
+async fn measure_requests<C>(client: &CatalogClient<C>, in_flight: u64) -> Result<f64>
 where
     C: GrpcService<Body> + Clone + Send + 'static,
     C::Error: Into<StdError>,
@@ -157,8 +163,8 @@ where
             Ok::<_, Error>(())
         });
     }
-    while let Some(ended) = callers.join_next().await {
-        ended.map_err(Error::other("join a caller task"))??;
+    while let Some(result) = callers.join_next().await {
+        result.map_err(Error::other("join a caller task"))??;
     }
     let requests = REQUESTS / in_flight * in_flight;
     Ok((thread_cpu() - started_at).as_nanos() as f64 / requests as f64)

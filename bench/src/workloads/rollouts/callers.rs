@@ -22,12 +22,15 @@ use crate::error::{Error, Result};
 
 const SERVICES_PER_CALLER: usize = 20;
 /// Requests per group in each report, with latencies of 1 to 100 ms and one error.
-const REQUESTS: u64 = 100;
+const REQUESTS_PER_REPORT: u64 = 100;
 
 /// Starts callers for every service on every replica. The returned tasks only exit on error.
-pub(super) async fn start(channels: &Channels, all: &[Service]) -> Result<JoinSet<Result<()>>> {
+pub(super) async fn start(
+    channels: &Channels,
+    all_services: &[Service],
+) -> Result<JoinSet<Result<()>>> {
     let mut tasks = JoinSet::new();
-    for (number, services) in all.chunks(SERVICES_PER_CALLER).enumerate() {
+    for (number, services) in all_services.chunks(SERVICES_PER_CALLER).enumerate() {
         for replica in 0..REPLICAS {
             let hello = Hello {
                 caller_id: format!("caller-{number}-{replica}"),
@@ -59,14 +62,14 @@ pub(super) async fn start_one(
     let responses = DiscoveryClient::new(channel)
         .watch(ReceiverStream::new(receiver))
         .await;
-    tasks.spawn(read(
+    tasks.spawn(drain_responses(
         responses.map_err(Error::call("open a watch"))?.into_inner(),
     ));
-    tasks.spawn(report(sender, services));
+    tasks.spawn(send_load_reports(sender, services));
     Ok(())
 }
 
-async fn read(mut responses: Streaming<WatchResponse>) -> Result<()> {
+async fn drain_responses(mut responses: Streaming<WatchResponse>) -> Result<()> {
     loop {
         let response = responses.message().await;
         if response
@@ -78,31 +81,33 @@ async fn read(mut responses: Streaming<WatchResponse>) -> Result<()> {
     }
 }
 
-async fn report(sender: Sender<WatchRequest>, services: Vec<Service>) -> Result<()> {
+async fn send_load_reports(sender: Sender<WatchRequest>, services: Vec<Service>) -> Result<()> {
     let mut ticks = interval(Duration::from_secs(1));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut latencies = Latencies::default();
-    (1..=REQUESTS).for_each(|millis| latencies.count(Duration::from_millis(millis)));
+    (1..=REQUESTS_PER_REPORT).for_each(|millis| latencies.record(Duration::from_millis(millis)));
     for second in 0.. {
         ticks.tick().await;
         let mut reports = LoadReports::default();
         for group in services.iter().flat_map(|service| &service.groups) {
             // Rotate the failing instance so that replicas track totals for all of them.
-            let failed = &group[second % group.len()];
+            let failing_instance = &group[second % group.len()];
             reports.loads.push(GroupLoad {
-                service: failed.service.clone(),
-                group: failed.group.clone(),
-                requests: REQUESTS,
+                service: failing_instance.service.clone(),
+                group: failing_instance.group.clone(),
+                requests: REQUESTS_PER_REPORT,
                 errors: 1,
-                latency_total: Duration::from_millis((1..=REQUESTS).sum()).try_into().ok(),
+                latency_total: Duration::from_millis((1..=REQUESTS_PER_REPORT).sum())
+                    .try_into()
+                    .ok(),
                 last_request_age: Some(prost_types::Duration::default()),
                 latency_buckets: latencies.to_counts(),
                 in_flight: 5,
                 ..GroupLoad::default()
             });
             reports.instance_errors.push(InstanceErrors {
-                service: failed.service.clone(),
-                instance_id: failed.id.clone(),
+                service: failing_instance.service.clone(),
+                instance_id: failing_instance.id.clone(),
                 errors: 1,
                 client_errors: 0,
                 by_rule: false,

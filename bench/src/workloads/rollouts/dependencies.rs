@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use trimtab_proto::v1::Hello;
 
-use super::{REPLICAS, Service, callers, leader_cpu, register};
+use super::{REPLICAS, Service, callers, measure_leader_cpu, register};
 use crate::counting_channel::Channels;
 use crate::error::{Error, Result};
 use crate::fixtures::group_name;
@@ -28,26 +28,32 @@ pub(in crate::workloads) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let mut cpu = [0.0; 2];
     for (is_named, cpu) in [false, true].into_iter().zip(&mut cpu) {
         let mut tasks = JoinSet::new();
-        for (number, own) in services.iter().enumerate() {
+        for (number, service) in services.iter().enumerate() {
             let hello = Hello {
                 caller_id: format!("caller-{number}-{is_named}"),
                 part_of: String::from_iter(
-                    is_named.then(|| format!("{}/{}", own.name, group_name(0))),
+                    is_named.then(|| format!("{}/{}", service.name, group_name(0))),
                 ),
                 ..Hello::default()
             };
-            let called = services
+            let dependencies = services
                 .iter()
                 .cycle()
                 .skip(number + 1)
                 .take(DEPENDENCIES)
                 .cloned();
-            callers::start_one(&mut tasks, channels.get(number), hello, called.collect()).await?;
+            callers::start_one(
+                &mut tasks,
+                channels.get(number),
+                hello,
+                dependencies.collect(),
+            )
+            .await?;
         }
         sleep(profile.rollout_duration / 6).await;
-        *cpu = leader_cpu(&cluster, profile.rollout_duration / 3).await?;
-        if let Some(ended) = tasks.try_join_next() {
-            ended.map_err(Error::other("join a caller task"))??;
+        *cpu = measure_leader_cpu(&cluster, profile.rollout_duration / 3).await?;
+        if let Some(result) = tasks.try_join_next() {
+            result.map_err(Error::other("join a caller task"))??;
         }
     }
     let case = format!("{} services", services.len());

@@ -19,7 +19,7 @@ pub(super) struct ClientsArgs {
 
 pub(super) async fn run(args: &ClientsArgs, context: &Context) -> Result<(), CliError> {
     let list = context.admin.clients(args.plaintext).await?;
-    context.output.result(&list, table)?;
+    context.output.result(&list, render_table)?;
     context.output.warnings(&omission_warnings(&list));
     Ok(())
 }
@@ -38,7 +38,7 @@ fn omission_warnings(list: &ListClientsResponse) -> Vec<String> {
     warnings
 }
 
-fn table(list: &ListClientsResponse) -> String {
+fn render_table(list: &ListClientsResponse) -> String {
     let mut table = Table::new(&[
         "CLIENT", "ROLE", "USED BY", "VERSION", "EXPIRES", ">OPEN", ">REPLICA",
     ]);
@@ -50,11 +50,11 @@ fn table(list: &ListClientsResponse) -> String {
         };
         table.row([
             name.clone().into(),
-            role(client),
+            role_cell(client),
             client.uses.join(", ").into(),
             version(client).into(),
-            certificate_expiry(client).into(),
-            connections(client).into(),
+            format_certificate_expiry(client).into(),
+            format_connections(client).into(),
             client.replica_id.to_string().into(),
         ]);
     }
@@ -70,7 +70,7 @@ fn version(client: &ConnectedClient) -> &str {
 }
 
 /// Formats the expiration date of the client's certificate.
-fn certificate_expiry(client: &ConnectedClient) -> String {
+fn format_certificate_expiry(client: &ConnectedClient) -> String {
     let Some(expires_at) = from_seconds(client.certificate_expires_at) else {
         return PLACEHOLDER.to_owned();
     };
@@ -79,14 +79,14 @@ fn certificate_expiry(client: &ConnectedClient) -> String {
 }
 
 /// Formats the number of open connections, or how long ago the client disconnected.
-fn connections(client: &ConnectedClient) -> String {
+fn format_connections(client: &ConnectedClient) -> String {
     match from_seconds(client.disconnected_at) {
         Some(at) => format!("closed {}", format_age(Some(at))),
         None => format_count(client.connections.into()),
     }
 }
 
-fn role(client: &ConnectedClient) -> Cell {
+fn role_cell(client: &ConnectedClient) -> Cell {
     match client.role.as_str() {
         "" if client.is_plaintext => Cell::styled("all (plaintext)", NOTICE),
         "" => PLACEHOLDER.into(),

@@ -10,7 +10,10 @@ use serde_json::{Value, json};
 use trimtab_tls::Role;
 use trimtab_tls::issue::{Authority, IssuedCertificate};
 
-use super::{failed, invalid, issue, parse_host, user_name, with_common_hosts, write_error};
+use super::{
+    failure_error, invalid_argument_error, issue, parse_host, user_name, with_common_hosts,
+    write_error,
+};
 use crate::args::positive_duration;
 use crate::error::{CliError, ErrorReason};
 use crate::output::Output;
@@ -79,7 +82,7 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
     let authority = if is_new_ca {
         create_authority(&ca)?
     } else {
-        Authority::read(&ca).map_err(invalid)?
+        Authority::read(&ca).map_err(invalid_argument_error)?
     };
 
     let issue = |role, hosts: &[String]| issue(&authority, &role, hosts, args.lifetime);
@@ -92,12 +95,12 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
         .map_err(write_error(&operator_directory))?;
 
     let mut items = vec![
-        secret(args, &args.namespace, "replica", &replica),
-        secret(args, &args.namespace, "sync", &sync),
+        tls_secret(args, &args.namespace, "replica", &replica),
+        tls_secret(args, &args.namespace, "sync", &sync),
     ];
     for namespace in &args.gateways {
         let role = Role::Reader(Some(format!("gateway.{namespace}").into()));
-        items.push(secret(args, namespace, "gateway", &issue(role, &[])?));
+        items.push(tls_secret(args, namespace, "gateway", &issue(role, &[])?));
     }
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
     output.result(&list, |list| format!("{list:#}\n"))?;
@@ -116,7 +119,7 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
 }
 
 fn create_authority(directory: &Path) -> Result<Authority, CliError> {
-    let authority = Authority::new().map_err(failed)?;
+    let authority = Authority::new().map_err(failure_error)?;
     authority.write(directory).map_err(write_error(directory))?;
     Ok(authority)
 }
@@ -129,22 +132,22 @@ fn replica_hosts(args: &KubernetesArgs) -> Vec<String> {
     let domain = &args.cluster_domain;
 
     let mut hosts = args.host.clone();
-    for short in [
+    for short_name in [
         name.clone(),
         format!("{name}-replicas"),
         format!("*.{name}-replicas"),
     ] {
         hosts.extend([
-            format!("{short}.{namespace}.svc.{domain}"),
-            format!("{short}.{namespace}.svc"),
-            format!("{short}.{namespace}"),
-            short,
+            format!("{short_name}.{namespace}.svc.{domain}"),
+            format!("{short_name}.{namespace}.svc"),
+            format!("{short_name}.{namespace}"),
+            short_name,
         ]);
     }
     with_common_hosts(&hosts)
 }
 
-fn secret(
+fn tls_secret(
     args: &KubernetesArgs,
     namespace: &str,
     suffix: &str,

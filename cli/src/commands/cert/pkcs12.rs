@@ -16,40 +16,47 @@ const TRUST_STORE: &str = "truststore.p12";
 const PASSWORD: &str = "changeit";
 
 pub(super) fn write(issued: &IssuedCertificate, directory: &Path) -> io::Result<()> {
-    let [keys, trusted] = encode(issued, directory).map_err(io::Error::other)?;
-    replace_files(directory, &[(TRUST_STORE, &trusted), (KEY_STORE, &keys)])
+    let [key_store, trust_store] = encode(issued, directory).map_err(io::Error::other)?;
+    replace_files(
+        directory,
+        &[(TRUST_STORE, &trust_store), (KEY_STORE, &key_store)],
+    )
 }
 
 fn encode(issued: &IssuedCertificate, directory: &Path) -> Result<[Vec<u8>; 2], BoxError> {
     let [_, (_, key), (_, chain)] = issued.files();
 
-    let mut keys = KeyStore::new();
+    let mut key_store = KeyStore::new();
     let key = PrivateKey::from_der(
         PrivatePkcs8KeyDer::from_pem_slice(key.as_bytes())?.secret_pkcs8_der(),
     )?;
-    keys.add_entry(
+    key_store.add_entry(
         "trimtab",
-        KeyStoreEntry::PrivateKeyChain(PrivateKeyChain::new("trimtab", key, certificates(chain)?)),
+        KeyStoreEntry::PrivateKeyChain(PrivateKeyChain::new(
+            "trimtab",
+            key,
+            parse_certificates(chain)?,
+        )),
     );
 
-    let mut trusted = KeyStore::new();
-    for (index, ca) in certificates(&issued.trusted_in(directory))?
+    let mut trust_store = KeyStore::new();
+    for (index, ca) in parse_certificates(&issued.trusted_in(directory))?
         .into_iter()
         .enumerate()
     {
-        trusted.add_entry(
+        trust_store.add_entry(
             &format!("trimtab-ca-{index}"),
             KeyStoreEntry::Certificate(ca),
         );
     }
 
     Ok([
-        keys.writer(PASSWORD).write()?,
-        trusted.writer(PASSWORD).write()?,
+        key_store.writer(PASSWORD).write()?,
+        trust_store.writer(PASSWORD).write()?,
     ])
 }
 
-fn certificates(pem: &str) -> Result<Vec<Certificate>, BoxError> {
+fn parse_certificates(pem: &str) -> Result<Vec<Certificate>, BoxError> {
     CertificateDer::pem_slice_iter(pem.as_bytes())
         .map(|der| Ok(Certificate::from_der(&der?)?))
         .collect()

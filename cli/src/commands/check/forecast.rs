@@ -8,7 +8,7 @@ use crate::output::format::format_rate;
 const BAKE_MINUTES: f64 = 10.0;
 
 /// Combined duration of the default plan's other steps.
-const OTHER_MINUTES: f64 = 5.0;
+const OTHER_STEPS_MINUTES: f64 = 5.0;
 
 /// Minimum number of requests that the canary must serve during a bake.
 const BAKE_REQUESTS_MIN: f64 = 30.0;
@@ -27,7 +27,7 @@ pub(super) fn describe(
     status: &DescribeResponse,
     metrics: Option<&InspectMetricsResponse>,
 ) -> Option<String> {
-    let signals = signals(status, metrics);
+    let signals = available_signals(status, metrics);
     if !signals.contains(&"error-rate") {
         return None;
     }
@@ -50,7 +50,7 @@ pub(super) fn describe(
     let time = format!(
         "At {}, the default plan takes about {:.0} minutes",
         format_rate(rate),
-        OTHER_MINUTES + bake_minutes
+        OTHER_STEPS_MINUTES + bake_minutes
     );
     if rate < CONCLUSIVE_RATE_MIN {
         return Some(format!(
@@ -62,7 +62,7 @@ pub(super) fn describe(
 }
 
 /// Returns the signals available from load reports and instance metrics.
-fn signals<'a>(
+fn available_signals<'a>(
     status: &DescribeResponse,
     metrics: Option<&'a InspectMetricsResponse>,
 ) -> Vec<&'a str> {

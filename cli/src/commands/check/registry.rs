@@ -10,12 +10,16 @@ use super::Check;
 const VOTERS_RECOMMENDED: usize = 3;
 
 pub(super) fn checks(status: &StatusResponse, uses_tls: bool) -> Vec<Check> {
-    let mut checks = vec![replicas(status), tls(status, uses_tls), webhook(status)];
-    checks.extend(versions(status));
+    let mut checks = vec![
+        check_replicas(status),
+        check_tls(status, uses_tls),
+        check_webhook(status),
+    ];
+    checks.extend(check_versions(status));
 
-    // An alarm replaces any passing check on the same subject, which would contradict it.
+    // A passing check would contradict an alarm on the same subject, so the alarm replaces it.
     for alarm in &status.alarms {
-        let firing = alarm_check(subject(alarm), alarm);
+        let firing = alarm_check(alarm_subject(alarm), alarm);
         checks.retain(|check| check.name != firing.name || check.result != super::Outcome::Passed);
         checks.push(firing);
     }
@@ -25,7 +29,7 @@ pub(super) fn checks(status: &StatusResponse, uses_tls: bool) -> Vec<Check> {
 }
 
 /// Warns if the reachable replicas run different versions.
-fn versions(status: &StatusResponse) -> Option<Check> {
+fn check_versions(status: &StatusResponse) -> Option<Check> {
     let versions: BTreeSet<&str> = status
         .replicas
         .iter()
@@ -53,7 +57,7 @@ pub(super) fn alarm_check(name: &'static str, alarm: &Alarm) -> Check {
     }
 }
 
-fn subject(alarm: &Alarm) -> &'static str {
+fn alarm_subject(alarm: &Alarm) -> &'static str {
     match alarm.kind() {
         AlarmKind::CertificateRenewalDue
         | AlarmKind::CertificateExpiring
@@ -64,7 +68,7 @@ fn subject(alarm: &Alarm) -> &'static str {
     }
 }
 
-fn replicas(status: &StatusResponse) -> Check {
+fn check_replicas(status: &StatusResponse) -> Check {
     let voters = status
         .replicas
         .iter()
@@ -101,7 +105,7 @@ fn replicas(status: &StatusResponse) -> Check {
     }
 }
 
-fn tls(status: &StatusResponse, uses_tls: bool) -> Check {
+fn check_tls(status: &StatusResponse, uses_tls: bool) -> Check {
     if status
         .replicas
         .iter()
@@ -116,7 +120,7 @@ fn tls(status: &StatusResponse, uses_tls: bool) -> Check {
     }
 }
 
-fn webhook(status: &StatusResponse) -> Check {
+fn check_webhook(status: &StatusResponse) -> Check {
     let reachable = || status.replicas.iter().filter(|replica| replica.reachable);
     let advice = "Start all replicas with --webhook-url-file";
     match reachable().find(|replica| !replica.has_webhook) {

@@ -63,7 +63,7 @@ pub(super) async fn inspect(
 
 /// Checks the metrics of one ready instance in each active, dark or torn-down group, skipping the
 /// group that `inspected` already covers.
-pub(super) async fn other_releases(
+pub(super) async fn check_other_releases(
     admin: &AdminClient,
     status: &DescribeResponse,
     inspected: &InspectMetricsResponse,
@@ -102,7 +102,10 @@ pub(super) async fn other_releases(
 }
 
 /// Asks a replica to run its PromQL queries for `service`.
-pub(super) async fn queries(admin: &AdminClient, service: &str) -> Result<Vec<Check>, CliError> {
+pub(super) async fn check_queries(
+    admin: &AdminClient,
+    service: &str,
+) -> Result<Vec<Check>, CliError> {
     const NAME: &str = "queries";
     let inspected = match admin.inspect_queries(service).await {
         Err(Error::PermissionDenied(_)) => {
@@ -130,8 +133,8 @@ pub(super) async fn queries(admin: &AdminClient, service: &str) -> Result<Vec<Ch
 }
 
 pub(super) fn checks(status: &DescribeResponse, metrics: &Metrics) -> Vec<Check> {
-    let mut checks = vec![instances(status), callers(status)];
-    checks.extend(not_ready(status));
+    let mut checks = vec![check_instances(status), check_callers(status)];
+    checks.extend(check_unready_instances(status));
 
     for setting in &status.unsupported {
         let message = format!(
@@ -142,14 +145,14 @@ pub(super) fn checks(status: &DescribeResponse, metrics: &Metrics) -> Vec<Check>
     }
 
     if status.callers > 0 {
-        checks.push(reports(status, metrics));
+        checks.push(check_load_reports(status, metrics));
     }
     checks.extend(metrics_checks(metrics));
     checks
 }
 
 /// Returns a check for each cross-region link, except broken links, which already raise an alarm.
-pub(super) fn links(status: &DescribeResponse) -> Vec<Check> {
+pub(super) fn check_links(status: &DescribeResponse) -> Vec<Check> {
     let service = &status.service;
     let policy = status.route.as_ref().and_then(|route| route.policy);
     let is_forbidden = policy.is_some_and(|policy| policy.fallback() == FallbackPolicy::None);
@@ -182,7 +185,7 @@ pub(super) fn links(status: &DescribeResponse) -> Vec<Check> {
         .collect()
 }
 
-pub(super) fn alarms(services: &[DescribeResponse]) -> Vec<Check> {
+pub(super) fn check_alarms(services: &[DescribeResponse]) -> Vec<Check> {
     let mut services = services.to_vec();
     urgency::sort_by_urgency(&mut services);
 
@@ -206,7 +209,7 @@ pub(super) fn alarms(services: &[DescribeResponse]) -> Vec<Check> {
     }
 }
 
-fn instances(status: &DescribeResponse) -> Check {
+fn check_instances(status: &DescribeResponse) -> Check {
     let service = &status.service;
     let totals = status.totals.unwrap_or_default();
     let weighted = || {
@@ -238,7 +241,7 @@ fn instances(status: &DescribeResponse) -> Check {
 
 /// Returns a warning for the first starting instance that reports why it isn't ready, such as a
 /// misconfigured port.
-fn not_ready(status: &DescribeResponse) -> Option<Check> {
+fn check_unready_instances(status: &DescribeResponse) -> Option<Check> {
     status.instances.iter().find_map(|detail| {
         let instance = detail.instance.as_ref()?;
         let reason = &detail.not_ready_reason;
@@ -252,7 +255,7 @@ fn not_ready(status: &DescribeResponse) -> Option<Check> {
     })
 }
 
-fn callers(status: &DescribeResponse) -> Check {
+fn check_callers(status: &DescribeResponse) -> Check {
     let service = &status.service;
     // Links count as callers because they watch the service, but they send no traffic.
     let links = status
@@ -289,7 +292,7 @@ fn callers(status: &DescribeResponse) -> Check {
         "{} of {} use the current route: {}",
         status.callers_confirmed,
         status.callers,
-        caller_kinds(status)
+        format_caller_kinds(status)
     );
     if status.callers_confirmed < status.callers {
         Check::warning(
@@ -303,7 +306,7 @@ fn callers(status: &DescribeResponse) -> Check {
 }
 
 /// Formats caller counts by kind, such as "2 via Envoy, 5 via the client crate".
-fn caller_kinds(status: &DescribeResponse) -> String {
+fn format_caller_kinds(status: &DescribeResponse) -> String {
     let mut kinds = BTreeMap::<&str, u32>::new();
     for caller in &status.third_party_callers {
         *kinds.entry(&caller.kind).or_default() += 1;
@@ -321,7 +324,7 @@ fn caller_kinds(status: &DescribeResponse) -> String {
     counts.join(", ")
 }
 
-fn reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
+fn check_load_reports(status: &DescribeResponse, metrics: &Metrics) -> Check {
     let service = &status.service;
     let totals = status.totals.unwrap_or_default();
     let non_reporting: BTreeSet<&str> = status

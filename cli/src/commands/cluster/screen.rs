@@ -10,7 +10,7 @@ use crate::output::table::{BAD, Cell, GOOD, NOTICE, PLACEHOLDER, PLAIN, Table};
 /// are always in flight.
 const LAG_WARNING_THRESHOLD: u64 = 100;
 
-pub(super) fn text(status: &StatusResponse) -> String {
+pub(super) fn render(status: &StatusResponse) -> String {
     let leader = match status.leader_id {
         0 => "no leader".to_owned(),
         id => format!("replica {id} is the leader"),
@@ -24,20 +24,20 @@ pub(super) fn text(status: &StatusResponse) -> String {
         "{leader}, {quorum}, cluster version {}\n{}{}\n{}\n{}",
         status.cluster_version,
         alarm::list(&status.alarms),
-        summary(&status.replicas),
-        data(&status.replicas),
+        role_table(&status.replicas),
+        storage_table(&status.replicas),
         load_table(&status.replicas)
     )
 }
 
 /// Renders each replica's address, role and version.
-fn summary(replicas: &[ReplicaStatus]) -> String {
+fn role_table(replicas: &[ReplicaStatus]) -> String {
     let mut table = Table::new(&[">ID", "ADDRESS", "ROLE", ">TERM", ">LAG", ">UP", "VERSION"]);
     for replica in replicas {
         let mut row: Vec<Cell> = vec![
             replica.id.to_string().into(),
             replica.address.clone().into(),
-            role(replica),
+            role_cell(replica),
         ];
         // Leave the remaining columns blank for an unreachable replica. The alarms explain why it
         // didn't respond.
@@ -61,7 +61,7 @@ fn summary(replicas: &[ReplicaStatus]) -> String {
     table.render()
 }
 
-fn role(replica: &ReplicaStatus) -> Cell {
+fn role_cell(replica: &ReplicaStatus) -> Cell {
     let name = if replica.is_learner {
         "learner".to_owned()
     } else {
@@ -79,7 +79,7 @@ fn role(replica: &ReplicaStatus) -> Cell {
 }
 
 /// Renders each reachable replica's log positions and disk usage.
-fn data(replicas: &[ReplicaStatus]) -> String {
+fn storage_table(replicas: &[ReplicaStatus]) -> String {
     let mut table = Table::new(&[
         ">ID",
         ">COMMITTED",

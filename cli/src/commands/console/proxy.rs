@@ -27,10 +27,12 @@ use crate::error::{CliError, ErrorReason};
 const BODY_BYTES_MAX: usize = 1 << 20;
 
 /// Timeout for write requests. Long enough for a replica to respond even without a quorum.
-const CHANGE_DEADLINE: Duration = Duration::from_secs(15);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// A reverse proxy that sends browser requests to the registry with the operator's credentials.
 pub(super) struct Proxy {
     replicas: Replicas,
+    /// Random secret that every request must present, as a cookie or a bearer token.
     token: String,
     /// Name of the token cookie. Includes the port, because browsers share cookies across all ports
     /// on a host.
@@ -51,40 +53,46 @@ impl Proxy {
     }
 
     pub(super) fn into_router(self) -> Router {
-        Router::new().fallback(handle).with_state(Arc::new(self))
+        Router::new()
+            .fallback(handle_request)
+            .with_state(Arc::new(self))
     }
 
-    fn is_token(&self, text: &str) -> bool {
-        text.as_bytes().ct_eq(self.token.as_bytes()).into()
+    /// Compares `candidate` with the token in constant time.
+    fn is_valid_token(&self, candidate: &str) -> bool {
+        candidate.as_bytes().ct_eq(self.token.as_bytes()).into()
     }
 
-    fn has_token(&self, headers: &HeaderMap) -> bool {
-        let texts = |name| headers.get_all(name).iter().flat_map(HeaderValue::to_str);
-        let bearer = texts(AUTHORIZATION).filter_map(|value| value.strip_prefix("Bearer "));
-        let cookies = texts(COOKIE)
+    fn has_valid_token(&self, headers: &HeaderMap) -> bool {
+        let header_values = |name| headers.get_all(name).iter().flat_map(HeaderValue::to_str);
+        let bearer_tokens =
+            header_values(AUTHORIZATION).filter_map(|value| value.strip_prefix("Bearer "));
+        let cookies = header_values(COOKIE)
             .flat_map(|cookies| cookies.split(';'))
             .filter_map(|cookie| cookie.trim().split_once('='))
             .filter(|(name, _)| *name == self.cookie_name)
             .map(|(_, value)| value);
-        bearer.chain(cookies).any(|token| self.is_token(token))
+        bearer_tokens
+            .chain(cookies)
+            .any(|token| self.is_valid_token(token))
     }
 
     /// Moves a valid token from the query string into a cookie, so that the resulting URL is safe
     /// to share. Returns `None` if the query has no valid token.
-    fn log_in(&self, uri: &Uri) -> Option<Response> {
+    fn exchange_token_for_cookie(&self, uri: &Uri) -> Option<Response> {
         let pairs = uri.query()?.split('&');
-        let (tokens, others): (Vec<&str>, Vec<&str>) =
+        let (token_params, other_params): (Vec<&str>, Vec<&str>) =
             pairs.partition(|pair| pair.starts_with("token="));
-        let token = tokens.first()?.strip_prefix("token=")?;
-        if !self.is_token(token) {
+        let token = token_params.first()?.strip_prefix("token=")?;
+        if !self.is_valid_token(token) {
             return None;
         }
 
         // Browsers treat `//name` as another host, so collapse leading slashes to prevent an open
         // redirect.
         let mut location = format!("/{}", uri.path().trim_start_matches(['/', '\\']));
-        if !others.is_empty() {
-            location = format!("{location}?{}", others.join("&"));
+        if !other_params.is_empty() {
+            location = format!("{location}?{}", other_params.join("&"));
         }
         let cookie = format!(
             "{}={token}; Path=/; HttpOnly; SameSite=Lax",
@@ -93,8 +101,9 @@ impl Proxy {
         Some(([(SET_COOKIE, cookie)], Redirect::to(&location)).into_response())
     }
 
+    /// Forwards a request to a replica, buffering its body so that it can be retried on another.
     async fn forward(&self, request: Request) -> Result<Response, CliError> {
-        let (head, body) = request.into_parts();
+        let (parts, body) = request.into_parts();
         let body = to_bytes(body, BODY_BYTES_MAX).await.map_err(|error| {
             CliError::new(
                 ErrorReason::InvalidArgument,
@@ -102,14 +111,14 @@ impl Proxy {
             )
         })?;
 
-        let (retry, deadline) = if head.method == Method::POST {
-            (Retry::OnlyIfNotSent, CHANGE_DEADLINE)
+        let (retry, timeout) = if parts.method == Method::POST {
+            (Retry::OnlyIfNotSent, WRITE_TIMEOUT)
         } else {
             (Retry::ReadOnly, DEFAULT_TIMEOUT)
         };
-        let attempt = |channel| send(channel, &head, body.clone());
-        let sent = self.replicas.open("the request", retry, deadline, attempt);
-        let (response, connection) = sent.await?;
+        let attempt = |channel| send_attempt(channel, &parts, body.clone());
+        let forwarding = self.replicas.open("the request", retry, timeout, attempt);
+        let (response, connection) = forwarding.await?;
         // This replica may be stale, so send the next request to a different one.
         if response.headers().contains_key(STALE_HEADER) {
             self.replicas.fail_over(connection);
@@ -118,17 +127,17 @@ impl Proxy {
     }
 }
 
-async fn handle(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
+async fn handle_request(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
     if let Err(reason) = check_host(&request, &[]).and_then(|()| check_origin(&request)) {
         return error_response(&CliError::new(
             ErrorReason::PermissionDenied,
             reason.to_string(),
         ));
     }
-    if let Some(response) = proxy.log_in(request.uri()) {
+    if let Some(response) = proxy.exchange_token_for_cookie(request.uri()) {
         return response;
     }
-    if !proxy.has_token(request.headers()) {
+    if !proxy.has_valid_token(request.headers()) {
         let error = CliError::new(ErrorReason::Unauthenticated, "missing or invalid token");
         return error_response(&error.hint("open the URL printed by `trimtab console`"));
     }
@@ -137,17 +146,19 @@ async fn handle(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
     forwarded.unwrap_or_else(|error| error_response(&error))
 }
 
-/// Sends a single attempt. An `UNAVAILABLE` error means that the replica didn't process it.
-async fn send(
+/// Sends one attempt of a request to a replica. An `UNAVAILABLE` error means that the replica
+/// didn't process the request.
+async fn send_attempt(
     channel: ReplicaChannel,
-    head: &Parts,
+    parts: &Parts,
     body: Bytes,
 ) -> Result<tonic::Response<Response>, Status> {
     let mut request = http::Request::new(tonic::body::Body::new(Full::new(body)));
-    *request.method_mut() = head.method.clone();
-    *request.uri_mut() = head.uri.clone();
-    // Only forward a JSON content type, so the replica can't mistake the request for gRPC.
-    let content_type = head.headers.get(CONTENT_TYPE);
+    *request.method_mut() = parts.method.clone();
+    *request.uri_mut() = parts.uri.clone();
+    // The replica's main port also serves gRPC. Forward the content type only if it's JSON, so that
+    // the replica can't mistake a browser request for a gRPC request.
+    let content_type = parts.headers.get(CONTENT_TYPE);
     if let Some(json) = content_type.filter(|name| name.as_bytes().starts_with(b"application/json"))
     {
         request.headers_mut().insert(CONTENT_TYPE, json.clone());
@@ -161,6 +172,7 @@ async fn send(
         .await
         .map_err(|error| Status::from_error(error.into()))?
         .map(Body::new);
+    // Until it joins a cluster, a replica responds to HTTP requests with a gRPC status.
     if response.headers().contains_key(Status::GRPC_STATUS) {
         return Err(Status::unavailable(
             "the replica has not joined a cluster yet",

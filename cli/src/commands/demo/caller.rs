@@ -68,7 +68,7 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
     let started = Instant::now();
     let mut bursts = interval(BURST_INTERVAL.max(Duration::from_secs(1) / args.rate));
     bursts.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut sent = 0_u64;
+    let mut requests_sent = 0_u64;
 
     loop {
         tokio::select! {
@@ -80,13 +80,13 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
             },
         }
 
-        let due = (started.elapsed().as_secs_f64() * f64::from(args.rate)) as u64;
-        while sent < due {
+        let requests_due = (started.elapsed().as_secs_f64() * f64::from(args.rate)) as u64;
+        while requests_sent < requests_due {
             let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
                 break;
             };
-            let call = call(catalog.clone(), sent, args.deadline);
-            sent += 1;
+            let call = send_request(catalog.clone(), requests_sent, args.deadline);
+            requests_sent += 1;
             tokio::spawn(async move {
                 call.await;
                 drop(permit);
@@ -99,7 +99,7 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
     Ok(())
 }
 
-async fn call(mut catalog: CatalogClient<Balancer>, number: u64, deadline: Duration) {
+async fn send_request(mut catalog: CatalogClient<Balancer>, number: u64, deadline: Duration) {
     let started_at = wall_clock();
     let started = Instant::now();
     let response = catalog.get_item(GetItemRequest { item_id: number });

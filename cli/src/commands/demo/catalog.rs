@@ -46,11 +46,11 @@ pub(super) struct HandlerOptions {
 pub(super) struct Instance {
     group: String,
     id: String,
-    handling: HandlerOptions,
+    options: HandlerOptions,
     faults: watch::Receiver<Faults>,
-    requests: AtomicU64,
+    request_count: AtomicU64,
     /// Held during the simulated latency to serialize requests when `--serial` is set.
-    worker: Mutex<()>,
+    serial_lock: Mutex<()>,
     headers: HeaderMap,
     /// Service to call on every request, as set by `--calls`.
     dependency: Option<CatalogClient<Balancer>>,
@@ -60,7 +60,7 @@ impl Instance {
     pub(super) fn new(
         group: &str,
         id: &str,
-        handling: HandlerOptions,
+        options: HandlerOptions,
         faults: watch::Receiver<Faults>,
         dependency: Option<CatalogClient<Balancer>>,
     ) -> Result<Self, CliError> {
@@ -74,10 +74,10 @@ impl Instance {
         Ok(Self {
             group: group.to_owned(),
             id: id.to_owned(),
-            handling,
+            options,
             faults,
-            requests: AtomicU64::new(0),
-            worker: Mutex::new(()),
+            request_count: AtomicU64::new(0),
+            serial_lock: Mutex::new(()),
             headers,
             dependency,
         })
@@ -103,7 +103,7 @@ impl Instance {
     }
 
     async fn get_root(&self) -> http::Response<AxumBody> {
-        let (status, text) = match self.work().await {
+        let (status, text) = match self.simulate_request().await {
             Ok(_) => (StatusCode::OK, format!("{} of {}", self.id, self.group)),
             Err(error) if error.code() == Code::NotFound => {
                 (StatusCode::NOT_FOUND, error.message().into())
@@ -119,25 +119,25 @@ impl Instance {
     /// Simulates a request by sleeping, calling the dependency and injecting any fault.
     ///
     /// Returns whether the response should include its `title` field.
-    async fn work(&self) -> Result<bool, Status> {
+    async fn simulate_request(&self) -> Result<bool, Status> {
         let faults = *self.faults.borrow();
-        let worker = if self.handling.serial {
-            Some(self.worker.lock().await)
+        let serial_lock = if self.options.serial {
+            Some(self.serial_lock.lock().await)
         } else {
             None
         };
-        sleep(faults.scale_latency(self.handling.latency)).await;
-        drop(worker);
+        sleep(faults.scale_latency(self.options.latency)).await;
+        drop(serial_lock);
 
         if let Some(mut dependency) = self.dependency.clone() {
             let response = dependency.get_item(GetItemRequest::default()).await;
             response.map_err(|_| Status::internal("dependency request failed"))?;
         }
 
-        let number = if self.handling.random {
+        let number = if self.options.random {
             rand::random()
         } else {
-            self.requests.fetch_add(1, Ordering::Relaxed)
+            self.request_count.fetch_add(1, Ordering::Relaxed)
         };
         match faults.for_request(number) {
             None => Ok(true),
@@ -167,7 +167,7 @@ impl Catalog for Instance {
         request: Request<GetItemRequest>,
     ) -> Result<Response<GetItemResponse>, Status> {
         let headers = MetadataMap::from_headers(self.headers.clone());
-        let title = match self.work().await {
+        let title = match self.simulate_request().await {
             Ok(true) => format!("item {}", request.into_inner().item_id),
             Ok(false) => String::new(),
             Err(mut status) => {

@@ -35,7 +35,7 @@ pub(super) struct Faults {
     no_title: Percent,
 
     /// Multiply the latency by this factor
-    #[arg(long, default_value_t = 1.0, value_name = "FACTOR", value_parser = factor)]
+    #[arg(long, default_value_t = 1.0, value_name = "FACTOR", value_parser = parse_factor)]
     slow: f64,
 }
 
@@ -60,9 +60,9 @@ impl Faults {
     ///
     /// Over consecutive requests, each fault occurs at roughly its configured rate.
     pub(super) fn for_request(&self, number: u64) -> Option<Fault> {
-        let whole = u64::from(TOTAL_BASIS_POINTS);
+        let ring_size = u64::from(TOTAL_BASIS_POINTS);
         // The `+ 1` keeps the first request off point 0, which is faulty at any nonzero fault rate.
-        let point = (number % whole + 1) * STRIDE % whole;
+        let point = (number % ring_size + 1) * STRIDE % ring_size;
         let shares = [
             (self.fail, Fault::Fail),
             (self.hang, Fault::Hang),
@@ -96,7 +96,7 @@ impl FromStr for Faults {
     }
 }
 
-fn factor(text: &str) -> Result<f64, String> {
+fn parse_factor(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(factor) if (1.0..=SLOW_MAX).contains(&factor) => Ok(factor),
         _ => Err(format!(

@@ -130,7 +130,7 @@ impl Process {
     }
 
     /// Returns the next line on the process's stdout, which signals that it's ready.
-    async fn ready(&mut self) -> Result<String, CliError> {
+    async fn wait_until_ready(&mut self) -> Result<String, CliError> {
         let line = async {
             match &mut self.stdout {
                 Some(lines) => lines.next_line().await.ok().flatten(),
@@ -291,7 +291,7 @@ impl Processes {
         }
 
         for replica in &mut self.replicas {
-            replica.process.ready().await?;
+            replica.process.wait_until_ready().await?;
         }
         Ok(())
     }
@@ -336,7 +336,7 @@ impl Processes {
         let mut process = Process::start(&format!("{service}-{group}"), command, self.directory())?;
         // The server prints one line per registered instance.
         for _ in 0..INSTANCES {
-            process.ready().await?;
+            process.wait_until_ready().await?;
         }
         self.servers.push(process);
         Ok(())
@@ -371,13 +371,13 @@ impl Processes {
     ) -> Result<(), CliError> {
         let mut process = Process::start(name, command, self.directory())?;
         let requests = requests.clone();
-        requests.add(&process.ready().await?);
+        requests.record_line(&process.wait_until_ready().await?);
 
         let lines = process.stdout.take();
         let reader = tokio::spawn(async move {
             let Some(mut lines) = lines else { return };
             while let Ok(Some(line)) = lines.next_line().await {
-                requests.add(&line);
+                requests.record_line(&line);
             }
         });
         self.callers.push(Caller { process, reader });

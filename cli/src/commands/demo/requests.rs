@@ -17,6 +17,7 @@ pub(super) struct RequestRecord {
     pub(super) number: u64,
     /// Start time, in seconds since the Unix epoch.
     pub(super) started_at: f64,
+    /// The request's latency.
     pub(super) seconds: f64,
     /// The release that responded, whether successfully or with an error.
     pub(super) release: Option<String>,
@@ -57,7 +58,7 @@ pub(super) fn wall_clock() -> f64 {
 }
 
 impl Requests {
-    fn add(&mut self, record: &RequestRecord) {
+    fn record(&mut self, record: &RequestRecord) {
         let Some(release) = &record.release else {
             self.lost += 1;
             if self.reasons.len() < REASONS_MAX {
@@ -91,9 +92,9 @@ impl Requests {
 
 impl SharedRequests {
     /// Records one line of caller output, ignoring anything that isn't a [`RequestRecord`].
-    pub(super) fn add(&self, line: &str) {
+    pub(super) fn record_line(&self, line: &str) {
         if let Ok(record) = serde_json::from_str(line) {
-            self.requests.lock().add(&record);
+            self.requests.lock().record(&record);
         }
     }
 

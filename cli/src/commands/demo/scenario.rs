@@ -129,7 +129,7 @@ impl Scenario<'_> {
             .await?;
         let admin = self.admin()?;
         let switch = ServiceShift::new(CATALOG, ShiftTarget::SwitchTo("v2".to_owned()));
-        admin.shift(&[switch], &options()).await?;
+        admin.shift(&[switch], &change_options()).await?;
 
         let alarm = poll_until("an alarm that identifies the cause", async || {
             let alarms = admin.describe(CATALOG).await?.alarms;
@@ -158,7 +158,7 @@ impl Scenario<'_> {
         };
         self.screen.log("The operator runs the suggested command.");
         let target = RollbackTarget::new(&action.service, Undo::Group(action.target));
-        admin.rollback(&[target], &options()).await?;
+        admin.rollback(&[target], &change_options()).await?;
         self.wait_for_recovery().await?;
         sleep(self.pause).await;
         Ok(true)
@@ -171,10 +171,10 @@ impl Scenario<'_> {
         let leader = admin.cluster_status().await?.leader_id;
         self.processes.kill_replica(leader).await?;
 
-        let next = poll_until("a new leader", async || {
-            let next = admin.cluster_status().await?.leader_id;
-            let has_new_leader = next != NO_LEADER && next != leader;
-            Ok(has_new_leader.then_some(next))
+        let new_leader = poll_until("a new leader", async || {
+            let new_leader = admin.cluster_status().await?.leader_id;
+            let has_new_leader = new_leader != NO_LEADER && new_leader != leader;
+            Ok(has_new_leader.then_some(new_leader))
         })
         .await?;
         sleep(self.pause).await;
@@ -183,7 +183,7 @@ impl Scenario<'_> {
         let requests = after.total() - before.total();
         let failed = after.failed() - before.failed();
         self.screen.log(&format!(
-            "Replica {next} took over from replica {leader}, and {failed} of {} requests failed.",
+            "Replica {new_leader} took over from replica {leader}, and {failed} of {} requests failed.",
             format_count(requests)
         ));
         Ok(requests > 0 && failed == 0)
@@ -215,7 +215,7 @@ impl Scenario<'_> {
         };
 
         let admin = self.admin()?;
-        let started = admin.start_rollout(&start, &options()).await?;
+        let started = admin.start_rollout(&start, &change_options()).await?;
         let key = RolloutKey::Id(started.rollout().id);
 
         let mut shown_step = None;
@@ -235,12 +235,12 @@ impl Scenario<'_> {
 
         // The verdict's first sentence gives the reason.
         let reason = rollout.message.split(". ").next().unwrap_or_default();
-        let end = if rollout.state() == RolloutState::Completed {
+        let outcome = if rollout.state() == RolloutState::Completed {
             "passed canary analysis and now receives 100% of traffic".to_owned()
         } else {
             format!("was rolled back: {reason}")
         };
-        self.screen.log(&format!("{group} {end}."));
+        self.screen.log(&format!("{group} {outcome}."));
         sleep(self.pause).await;
         Ok(rollout)
     }
@@ -290,7 +290,7 @@ impl Report {
     }
 }
 
-fn options() -> ChangeOptions {
+fn change_options() -> ChangeOptions {
     ChangeOptions {
         actor: "trimtab demo".into(),
         ..ChangeOptions::default()

@@ -18,7 +18,7 @@ use crate::output::table::{BAD, DIM, GOOD, wrapped};
 const DRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Number of frames over which rates are computed, adding up to one second.
-const WINDOW: usize = 5;
+const WINDOW_FRAMES: usize = 5;
 
 /// Width of a 100% bar, chosen so that a line fits in 80 columns.
 const BAR_WIDTH: usize = 20;
@@ -29,29 +29,29 @@ const HEADLINE: Style = AnsiColor::Cyan.on_default().bold();
 #[derive(Debug)]
 pub(super) struct Screen {
     shared: Arc<Mutex<Shared>>,
-    drawing: Option<JoinHandle<()>>,
+    draw_task: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug)]
 struct Shared {
     requests: SharedRequests,
     /// Timestamped request totals from the most recent frames, oldest first.
-    recent: VecDeque<(Instant, Requests)>,
+    recent_totals: VecDeque<(Instant, Requests)>,
     live: LiveRegion,
-    started: Instant,
+    started_at: Instant,
 }
 
 impl Screen {
     pub(super) fn open(requests: SharedRequests) -> Self {
         let shared = Arc::new(Mutex::new(Shared {
             requests,
-            recent: VecDeque::new(),
+            recent_totals: VecDeque::new(),
             live: LiveRegion::default(),
-            started: Instant::now(),
+            started_at: Instant::now(),
         }));
 
         let drawn = Arc::clone(&shared);
-        let drawing = io::stderr().is_terminal().then(|| {
+        let draw_task = io::stderr().is_terminal().then(|| {
             tokio::spawn(async move {
                 let mut ticks = interval(DRAW_INTERVAL);
                 loop {
@@ -60,7 +60,7 @@ impl Screen {
                 }
             })
         });
-        Self { shared, drawing }
+        Self { shared, draw_task }
     }
 
     /// Prints the headline of the next step.
@@ -79,8 +79,8 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        if let Some(drawing) = self.drawing.take() {
-            drawing.abort();
+        if let Some(draw_task) = self.draw_task.take() {
+            draw_task.abort();
         }
         self.shared.lock().erase();
     }
@@ -90,7 +90,7 @@ impl Drop for Screen {
 impl Shared {
     fn print(&mut self, text: &str, style: Style) {
         self.erase();
-        let seconds = self.started.elapsed().as_secs_f64();
+        let seconds = self.started_at.elapsed().as_secs_f64();
         let mut stderr = anstream::stderr().lock();
         let _ = writeln!(
             stderr,
@@ -103,16 +103,16 @@ impl Shared {
     }
 
     fn draw(&mut self) {
-        let now = self.requests.snapshot();
-        self.recent.push_back((Instant::now(), now));
-        if self.recent.len() > WINDOW + 1 {
-            self.recent.pop_front();
+        let current = self.requests.snapshot();
+        self.recent_totals.push_back((Instant::now(), current));
+        if self.recent_totals.len() > WINDOW_FRAMES + 1 {
+            self.recent_totals.pop_front();
         }
 
-        let Some((oldest_time, before)) = self.recent.front() else {
+        let Some((oldest_time, before)) = self.recent_totals.front() else {
             return;
         };
-        let Some((newest_time, after)) = self.recent.back() else {
+        let Some((newest_time, after)) = self.recent_totals.back() else {
             return;
         };
         // The first frame has only one sample, so avoid dividing by zero.
@@ -134,15 +134,15 @@ fn live_lines(before: &Requests, after: &Requests, seconds: f64) -> String {
         errors => format!("{BAD}{} failed{BAD:#}", format_count(errors)),
     };
 
-    let line = |(release, now): (&String, &super::requests::ReleaseStats)| {
-        let then = before.served_by(release);
-        let requests = now.requests - then.requests;
-        let errors = now.errors - then.errors;
+    let line = |(release, current): (&String, &super::requests::ReleaseStats)| {
+        let previous = before.served_by(release);
+        let requests = current.requests - previous.requests;
+        let errors = current.errors - previous.errors;
 
         let share = requests as f64 / total;
         let bar = "█".repeat((share * BAR_WIDTH as f64).round() as usize);
         let style = if errors == 0 { GOOD } else { BAD };
-        let latency = (now.seconds - then.seconds) * 1_000.0 / requests.max(1) as f64;
+        let latency = (current.seconds - previous.seconds) * 1_000.0 / requests.max(1) as f64;
         format!(
             "{release:<4} {style}{bar:<BAR_WIDTH$}{style:#} {:>6.2}%  {:>7}/s  {latency:>6.2} ms  {}\n",
             share * 100.0,

@@ -124,13 +124,13 @@ pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), Cl
     loop {
         tokio::select! {
             result = instances.join_next() => match result {
-                Some(result) => result.map_err(failed)??,
+                Some(result) => result.map_err(failure_error)??,
                 None => return Ok(()),
             },
             () = &mut stopped, if !stopping.is_cancelled() => stopping.cancel(),
             line = stdin.next() => {
-                let line = line.ok_or_else(|| failed("stdin was closed"))?;
-                faults.send_replace(line.parse().map_err(failed)?);
+                let line = line.ok_or_else(|| failure_error("stdin was closed"))?;
+                faults.send_replace(line.parse().map_err(failure_error)?);
             }
         }
     }
@@ -155,8 +155,8 @@ async fn serve(
         .bind(args.listen)
         .await?;
 
-    // Print the line only after registration, because a script may shift traffic to the group as
-    // soon as it reads it.
+    // A script may shift traffic to the group as soon as it sees this instance's output line, so
+    // wait until the instance is registered before printing.
     let address = instance.local_addr();
     let registered = instance.registered();
     let printing = async {
@@ -189,9 +189,9 @@ async fn serve_unregistered(
         .add_routes(instance.into_routes())
         .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
     let result = stopping.run_until_cancelled(server).await;
-    result.unwrap_or(Ok(())).map_err(failed)
+    result.unwrap_or(Ok(())).map_err(failure_error)
 }
 
-fn failed(error: impl std::fmt::Display) -> CliError {
+fn failure_error(error: impl std::fmt::Display) -> CliError {
     CliError::new(ErrorReason::Failed, error.to_string())
 }

@@ -20,22 +20,21 @@ use super::{InstanceSet, Link, RETRY_BACKOFF, release};
 use crate::actor;
 
 /// Timeout after which the remote registry is considered unreachable.
-const DEADLINE: Duration = Duration::from_secs(5);
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to keep imported instances after their service disappears from the remote registry.
 ///
 /// If that registry lost its data, the instances are still running and need time to re-register.
 const ABSENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long to wait for local callers to stop using removed instances.
-///
-/// Short enough that a hung caller doesn't stall a remote teardown, but long enough for a standby
-/// copy of the link to take over.
+/// How long to wait for local callers to stop using removed instances. This is short enough that a
+/// hung caller doesn't stall a remote teardown, but long enough for a standby link process to take
+/// over.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum number of changes awaiting local acks. Each holds a stream open, so the link stops
 /// reading changes at this limit.
-const UNCONFIRMED_MAX: usize = 32;
+const UNACKED_CHANGES_MAX: usize = 32;
 
 /// Metadata that isn't imported because it describes the remote region's machines and workloads.
 const EXCLUDED_METADATA_KEYS: [&str; 4] = [
@@ -47,7 +46,7 @@ const EXCLUDED_METADATA_KEYS: [&str; 4] = [
 
 /// Imports a service, retrying after every error. Never returns.
 pub(super) async fn run(link: &Link, service: &str, local: &AdminClient, remote: &AdminClient) {
-    let remote = remote.clone().with_timeout(DEADLINE);
+    let remote = remote.clone().with_timeout(REMOTE_TIMEOUT);
     loop {
         let Err(error) = watch(link, service, local, &remote).await;
         link.set_problem(service, Some(error.to_string()));
@@ -66,7 +65,7 @@ async fn watch(
     let mut is_absent = false;
     // Keep importing while earlier changes await local acks, so that one slow caller can't leave
     // the others routing to stopped instances.
-    let mut unconfirmed = FuturesOrdered::new();
+    let mut unacked_changes = FuturesOrdered::new();
 
     loop {
         let limit = if is_absent {
@@ -75,8 +74,8 @@ async fn watch(
             Duration::MAX
         };
         let event = tokio::select! {
-            event = timeout(limit, watch.next()), if unconfirmed.len() < UNCONFIRMED_MAX => event,
-            Some(revision) = unconfirmed.next() => {
+            event = timeout(limit, watch.next()), if unacked_changes.len() < UNACKED_CHANGES_MAX => event,
+            Some(revision) = unacked_changes.next() => {
                 watch.confirm(revision);
                 continue;
             }
@@ -85,7 +84,7 @@ async fn watch(
         let set = match event {
             Err(_still_absent) => InstanceSet::default(),
             Ok(event) => match event? {
-                WatchEvent::View(view) => importable(&link.name, &view.view),
+                WatchEvent::View(view) => to_imported_instances(&link.name, &view.view),
                 WatchEvent::Absent { .. } if link.has_instances(service) => {
                     is_absent = true;
                     continue;
@@ -104,7 +103,7 @@ async fn watch(
 
         let removed = link.set_instances(service, &set);
         let revision = watch.revision();
-        unconfirmed.push_back(async move {
+        unacked_changes.push_back(async move {
             wait_for_local_callers(link, service, &removed, local).await;
             revision
         });
@@ -118,8 +117,9 @@ async fn wait_for_local_callers(
     removed: &[Instance],
     local: &AdminClient,
 ) {
-    // Only removals need to wait. Changes made by a link in the opposite direction never remove
-    // instances from this import, so two links can't deadlock.
+    // Only removals need to wait for local callers. This also prevents a deadlock between two
+    // regions that link to each other: the opposite link's changes never remove instances from this
+    // import, so they're acked without waiting.
     if removed.is_empty() {
         return;
     }
@@ -162,7 +162,11 @@ async fn wait_until_unused(
         if release::destination(&view, InstanceStatus::Ready).level < Level::Remote {
             return Ok(());
         }
-        let is_removed = |instance: &Instance| removed.iter().any(|other| is_same(instance, other));
+        let is_removed = |instance: &Instance| {
+            removed
+                .iter()
+                .any(|other| is_same_instance(instance, other))
+        };
         if !view.instances.iter().any(is_removed) {
             break view.revision;
         }
@@ -183,12 +187,12 @@ async fn wait_until_unused(
     Ok(())
 }
 
-fn is_same(a: &Instance, b: &Instance) -> bool {
+fn is_same_instance(a: &Instance, b: &Instance) -> bool {
     a.id == b.id && a.address == b.address
 }
 
 /// Converts the selected remote release's instances into members of the link's group.
-fn importable(link: &str, view: &View) -> InstanceSet {
+fn to_imported_instances(link: &str, view: &View) -> InstanceSet {
     let imported = release::to_import(view).into_iter().map(|instance| {
         // Prefix the ID with the link's name to avoid collisions with local instances. IDs can be
         // addresses, whose colons and brackets aren't valid in a name.
@@ -238,7 +242,7 @@ impl Link {
         let is_retained = |old: &Instance| {
             set.iter()
                 .flat_map(|new| &new.instance)
-                .any(|new| is_same(old, new))
+                .any(|new| is_same_instance(old, new))
         };
         let old_instances = before
             .iter()

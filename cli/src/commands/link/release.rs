@@ -66,8 +66,8 @@ fn group_to_import(view: &View, status: InstanceStatus) -> Option<&str> {
         return None;
     }
 
-    // `bucket_order` lists the weighted groups newest first. Views don't include the age of standby
-    // groups, so the largest one wins.
+    // `bucket_order` lists the weighted groups newest first, so the last position is the oldest.
+    // Standby groups aren't listed and their age is unknown, so they're compared by capacity.
     let order = &view.route().bucket_order;
     let largest = groups.iter().map(|(_, capacity)| *capacity).max()?;
     groups

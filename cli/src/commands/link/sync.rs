@@ -111,7 +111,7 @@ impl Stream {
         let sync = SyncStream::open(channel, open, Vec::new()).await?;
         let mut stream = Stream { sync };
 
-        let first = heartbeat(&link.desired.borrow());
+        let first = build_heartbeat(&link.desired.borrow());
         stream.request(Request::Heartbeat(first)).await?;
         Ok(tonic::Response::new(stream))
     }
@@ -120,12 +120,12 @@ impl Stream {
         let mut changes = link.desired.subscribe();
         let mut resync_at = Instant::now();
         // The last outcome logged for each service, to avoid repeating it.
-        let mut logged = BTreeMap::<String, WriteOutcome>::new();
-        let mut written = BTreeMap::<String, InstanceSet>::new();
+        let mut logged_outcomes = BTreeMap::<String, WriteOutcome>::new();
+        let mut written_instances = BTreeMap::<String, InstanceSet>::new();
 
         loop {
             let desired = changes.borrow_and_update().clone();
-            let heartbeat = heartbeat(&desired);
+            let heartbeat = build_heartbeat(&desired);
             let is_current = heartbeat.problem.is_empty();
             let state = self.request(Request::Heartbeat(heartbeat)).await?;
             let is_active = matches!(state, Response::State(state) if state.active);
@@ -136,7 +136,7 @@ impl Stream {
                     let Some(set) = instances else {
                         continue;
                     };
-                    let is_written = written
+                    let is_written = written_instances
                         .get(service)
                         .is_some_and(|last| Arc::ptr_eq(last, set));
                     if is_written && !is_resync_due {
@@ -144,11 +144,11 @@ impl Stream {
                     }
 
                     let outcome = self.write_instances(service, set).await?;
-                    if logged.get(service) != Some(&outcome) {
+                    if logged_outcomes.get(service) != Some(&outcome) {
                         log_import(service, &outcome);
-                        logged.insert(service.clone(), outcome);
+                        logged_outcomes.insert(service.clone(), outcome);
                     }
-                    written.insert(service.clone(), Arc::clone(set));
+                    written_instances.insert(service.clone(), Arc::clone(set));
                 }
 
                 if is_resync_due {
@@ -205,7 +205,7 @@ impl Stream {
     }
 }
 
-fn heartbeat(desired: &BTreeMap<String, DesiredImport>) -> SyncHeartbeat {
+fn build_heartbeat(desired: &BTreeMap<String, DesiredImport>) -> SyncHeartbeat {
     let problem = desired.values().find_map(|desired| {
         let is_unknown = desired.instances.is_none();
         desired

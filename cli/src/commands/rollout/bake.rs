@@ -124,8 +124,8 @@ fn announce(started: &StartRolloutResponse, context: &Context) {
 
 fn print_dry_run(started: &StartRolloutResponse, context: &Context) -> Result<(), CliError> {
     context.output.result(started, |_| {
-        screen::change_text(started.rollout(), started.dry_run, context.uses_tls)
-            + &screen::analysis::rules(&started.signals)
+        screen::render_change(started.rollout(), started.dry_run, context.uses_tls)
+            + &screen::analysis::render_rules(&started.signals)
     })?;
     context.output.note(change::DRY_RUN);
     Ok(())

@@ -146,7 +146,7 @@ impl Run {
             .map(|share| share.to_string())
             .unwrap_or_default();
         let name = format!("the check at {share}");
-        progress.line(&format!("running {name}"))?;
+        progress.log_line(&format!("running {name}"))?;
 
         let task = AbortOnDropHandle::new(tokio::spawn(shell::run(
             command.to_owned(),
@@ -178,7 +178,7 @@ impl Run {
             Outcome::Unknown(reason) => (RolloutAction::Pause, Some(self.step), reason.clone()),
         };
         let reason = format!("{} {description}", self.name);
-        progress.line(&reason)?;
+        progress.log_line(&reason)?;
 
         let request = RolloutUpdate {
             expected_id: Some(rollout.id),

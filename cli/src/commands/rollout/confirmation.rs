@@ -24,8 +24,8 @@ pub(super) async fn wait_for_callers(
     wait::for_acks(context, &services, rollout.route_revision, since, check).await
 }
 
-/// Checks that the rollout's latest move hasn't been undone. Advancing to a later step doesn't
-/// count as undoing it.
+/// Checks that the rollout's latest weight change hasn't been undone. Advancing to a later step
+/// doesn't count as undoing it.
 pub(super) async fn check_in_effect(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
     if has_ended(rollout) {
         return replaced::check_routes(context, &services(rollout), rollout.route_revision).await;
@@ -33,10 +33,10 @@ pub(super) async fn check_in_effect(context: &Context, rollout: &Rollout) -> Res
 
     let admin = context.admin.clone().with_timeout(replaced::CHECK_TIMEOUT);
     // An unreachable registry is no evidence that the step was undone.
-    let Ok(now) = admin.rollout(&RolloutKey::Id(rollout.id)).await else {
+    let Ok(current) = admin.rollout(&RolloutKey::Id(rollout.id)).await else {
         return Ok(());
     };
-    check_not_undone(now.rollout())
+    check_not_undone(current.rollout())
 }
 
 /// Returns an error if the rollout has been rolled back or taken over.

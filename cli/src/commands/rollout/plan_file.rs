@@ -46,12 +46,12 @@ impl PlanFileArgs {
         let Some(path) = &self.plan_file else {
             return Ok(Plan::default());
         };
-        let text = fs::read_to_string(path).map_err(|error| invalid(path, &error))?;
-        parse(&text).map_err(|problem| invalid(path, &problem))
+        let text = fs::read_to_string(path).map_err(|error| invalid_plan_error(path, &error))?;
+        parse(&text).map_err(|problem| invalid_plan_error(path, &problem))
     }
 }
 
-fn invalid(path: &Path, problem: &dyn Error) -> CliError {
+fn invalid_plan_error(path: &Path, problem: &dyn Error) -> CliError {
     let problem = problem.to_string();
     let message = format!("--plan {}: {}", path.display(), problem.trim_end());
     CliError::new(ErrorReason::InvalidArgument, message)
@@ -76,7 +76,7 @@ fn parse(text: &str) -> Result<Plan, PlanError> {
             .as_array()
             .map_or(std::slice::from_ref(value), Vec::as_slice);
         for value in values {
-            flags.extend(flag(key, value)?);
+            flags.extend(entry_to_flag(key, value)?);
         }
     }
 
@@ -90,7 +90,7 @@ fn first_line(error: &clap::Error) -> String {
     first.trim_start_matches("error: ").to_owned()
 }
 
-fn flag(key: &str, value: &Value) -> Result<Option<String>, PlanError> {
+fn entry_to_flag(key: &str, value: &Value) -> Result<Option<String>, PlanError> {
     let name = key.replace('_', "-");
     match value {
         Value::Boolean(false) => Ok(None),

@@ -20,7 +20,7 @@ pub(super) struct Progress {
     uses_tls: bool,
     /// The live status screen, or `None` for JSON or non-terminal output.
     live: Option<LiveRegion>,
-    started: Instant,
+    started_at: Instant,
     last: Option<Rollout>,
     /// Why the registry is unavailable, if it is.
     outage: Option<String>,
@@ -34,7 +34,7 @@ impl Progress {
             output,
             uses_tls: context.uses_tls,
             live: is_live.then(LiveRegion::default),
-            started: Instant::now(),
+            started_at: Instant::now(),
             last: None,
             outage: None,
         }
@@ -65,13 +65,13 @@ impl Progress {
         let status = description(&rollout);
         heartbeat::set_status(&status);
         if was_unavailable || has_changed {
-            self.line(&status)?;
+            self.log_line(&status)?;
         }
 
         if let Some(live) = &mut self.live
             && !is_check_running
         {
-            let screen = screen::text(&rollout, self.uses_tls);
+            let screen = screen::render(&rollout, self.uses_tls);
             self.output.redraw(live, &screen)?;
         }
 
@@ -92,9 +92,9 @@ impl Progress {
     }
 
     /// Logs a line prefixed with the time since the wait began.
-    pub(super) fn line(&mut self, text: &str) -> Result<(), CliError> {
+    pub(super) fn log_line(&mut self, text: &str) -> Result<(), CliError> {
         self.erase()?;
-        let waited = self.started.elapsed().as_secs();
+        let waited = self.started_at.elapsed().as_secs();
         let minutes = waited / 60;
         let seconds = waited % 60;
         self.output

@@ -22,41 +22,43 @@ const OUTPUT_LINES_MAX: usize = 10;
 /// Renders a rollout, with values only for failing and inconclusive signals.
 ///
 /// `uses_tls` is whether this command connects over TLS, which affects how the author is shown.
-pub(super) fn text(rollout: &Rollout, uses_tls: bool) -> String {
-    with_detail(rollout, uses_tls, Detail::Relevant)
+pub(super) fn render(rollout: &Rollout, uses_tls: bool) -> String {
+    render_with_detail(rollout, uses_tls, Detail::Relevant)
 }
 
-pub(super) fn with_detail(rollout: &Rollout, uses_tls: bool, detail: Detail) -> String {
-    let mut text = headline(rollout);
+pub(super) fn render_with_detail(rollout: &Rollout, uses_tls: bool, detail: Detail) -> String {
+    let mut text = render_headline(rollout);
     let author = author(uses_tls, &rollout.identity, &rollout.actor, &rollout.reason);
     let started = format!("started {}{author}", format_age(rollout.started_at()));
     text += &wrapped(&format!("{} {}:", noun(rollout), rollout.id), DIM, &started);
 
-    text += &steps(rollout);
+    text += &render_steps(rollout);
     for target in &rollout.targets {
-        text += &analysis::text(rollout, target, detail);
+        text += &analysis::render(rollout, target, detail);
     }
-    text += &check_output(rollout);
+    text += &render_check_output(rollout);
 
     if rollout.can_step_back {
         let when = "automatic if the whole service degrades within an hour and before teardown";
         text += &wrapped("step back:", PLAIN, when);
     }
-    text + &safety(rollout) + &warnings(rollout) + &next_commands(rollout)
+    text + &render_safety(rollout) + &render_warnings(rollout) + &render_suggestions(rollout)
 }
 
 /// Renders the result of a change. Dry runs omit the suggested commands, since the state shown is
 /// hypothetical.
-pub(super) fn change_text(rollout: &Rollout, dry_run: bool, uses_tls: bool) -> String {
+pub(super) fn render_change(rollout: &Rollout, dry_run: bool, uses_tls: bool) -> String {
     if dry_run {
-        wrapped("would be:", NOTICE, &description(rollout)) + &steps(rollout) + &warnings(rollout)
+        wrapped("would be:", NOTICE, &description(rollout))
+            + &render_steps(rollout)
+            + &render_warnings(rollout)
     } else {
-        text(rollout, uses_tls)
+        render(rollout, uses_tls)
     }
 }
 
 /// Renders the tail of the latest `--check` output.
-fn check_output(rollout: &Rollout) -> String {
+fn render_check_output(rollout: &Rollout) -> String {
     if rollout.check_output.trim().is_empty() {
         return String::new();
     }
@@ -69,7 +71,7 @@ fn check_output(rollout: &Rollout) -> String {
     text
 }
 
-fn headline(rollout: &Rollout) -> String {
+fn render_headline(rollout: &Rollout) -> String {
     let label = match rollout.targets.as_slice() {
         [only] => format!("{}:", only.service),
         several => format!("{} services:", several.len()),
@@ -78,7 +80,7 @@ fn headline(rollout: &Rollout) -> String {
 }
 
 /// Renders the plan's steps, with the current one in brackets.
-fn steps(rollout: &Rollout) -> String {
+fn render_steps(rollout: &Rollout) -> String {
     if is_bake(rollout) {
         return String::new();
     }
@@ -102,14 +104,14 @@ fn steps(rollout: &Rollout) -> String {
 }
 
 /// Renders the scheduled teardown if there is one, or else how close and how safe a rollback is.
-fn safety(rollout: &Rollout) -> String {
+fn render_safety(rollout: &Rollout) -> String {
     if let Some(left) = rollout.teardown_in() {
         let when = if left.is_zero() {
             "as soon as possible".to_owned()
         } else {
             format!("in {}", format_seconds(left))
         };
-        let teardown = format!("{} {when}", controls(rollout, |_| true));
+        let teardown = format!("{} {when}", format_controls(rollout, |_| true));
         return wrapped("teardown:", PLAIN, &teardown);
     }
     if has_ended(rollout) || rollout.step.is_none() {
@@ -124,7 +126,8 @@ fn safety(rollout: &Rollout) -> String {
         .flat_map(|target| &target.analysis)
         .flat_map(|analysis| &analysis.signals)
         .any(|signal| signal.verdict() == SignalVerdict::Fail);
-    // At 100% there is no control to collect evidence against.
+    // Also hide the evidence once the canaries receive all traffic, since there are no control
+    // requests to compare them with.
     if has_failed_signal
         || rollout
             .targets
@@ -133,12 +136,12 @@ fn safety(rollout: &Rollout) -> String {
     {
         return rollback_line(rollout);
     }
-    wrapped("evidence:", PLAIN, &evidence(rollout)) + &rollback_line(rollout)
+    wrapped("evidence:", PLAIN, &format_evidence(rollout)) + &rollback_line(rollout)
 }
 
 /// Describes whether the controls can safely take back all traffic.
 fn rollback_line(rollout: &Rollout) -> String {
-    let too_small = controls(rollout, |target| !target.can_roll_back);
+    let too_small = format_controls(rollout, |target| !target.can_roll_back);
     if !too_small.is_empty() {
         let message = format!("{too_small} cannot handle all traffic: too few ready instances");
         return wrapped("rollback:", NOTICE, &message);
@@ -157,11 +160,14 @@ fn rollback_line(rollout: &Rollout) -> String {
         );
     }
 
-    let message = format!("{} can handle all traffic", controls(rollout, |_| true));
+    let message = format!(
+        "{} can handle all traffic",
+        format_controls(rollout, |_| true)
+    );
     wrapped("rollback:", PLAIN, &message)
 }
 
-fn evidence(rollout: &Rollout) -> String {
+fn format_evidence(rollout: &Rollout) -> String {
     let mut analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
     let has_requests = analyses.any(|analysis| analysis.canary_requests > 0);
     let result = if rollout.plan().report_only {
@@ -181,7 +187,7 @@ fn evidence(rollout: &Rollout) -> String {
 }
 
 /// Lists the selected targets' controls, such as "v41" or "v16 of cart, v41 of catalog".
-fn controls(rollout: &Rollout, select: impl Fn(&&RolloutTarget) -> bool) -> String {
+fn format_controls(rollout: &Rollout, select: impl Fn(&&RolloutTarget) -> bool) -> String {
     let name = |target: &RolloutTarget| {
         let controls = target.controls.join(" + ");
         if rollout.targets.len() == 1 {
@@ -194,7 +200,7 @@ fn controls(rollout: &Rollout, select: impl Fn(&&RolloutTarget) -> bool) -> Stri
     names.join(", ")
 }
 
-fn warnings(rollout: &Rollout) -> String {
+fn render_warnings(rollout: &Rollout) -> String {
     rollout
         .warnings
         .iter()
@@ -202,7 +208,7 @@ fn warnings(rollout: &Rollout) -> String {
         .collect()
 }
 
-fn next_commands(rollout: &Rollout) -> String {
+fn render_suggestions(rollout: &Rollout) -> String {
     let commands = suggestions(rollout);
     let widths = commands.iter().map(|(command, _)| command.chars().count());
     let width = widths.max().unwrap_or_default();
@@ -243,7 +249,7 @@ fn suggestions(rollout: &Rollout) -> Vec<(String, &'static str)> {
         RolloutState::Paused => vec![suggest("resume", "to continue"), abort],
         RolloutState::Held => vec![suggest("promote", "to advance anyway"), abort],
         RolloutState::Completed if rollout.targets.iter().all(|target| target.can_roll_back) => {
-            let mut commands = teardowns(rollout);
+            let mut commands = suggest_teardowns(rollout);
             commands.push(abort);
             commands
         }
@@ -257,7 +263,7 @@ fn suggestions(rollout: &Rollout) -> Vec<(String, &'static str)> {
 }
 
 /// Suggests a teardown for each control, unless the rollout tears them down automatically.
-fn teardowns(rollout: &Rollout) -> Vec<(String, &'static str)> {
+fn suggest_teardowns(rollout: &Rollout) -> Vec<(String, &'static str)> {
     if rollout.plan().teardown_after.is_some() {
         return Vec::new();
     }
@@ -279,7 +285,7 @@ mod tests {
     use crate::testing::rollout;
 
     fn plain(rollout: &Rollout) -> String {
-        anstream::adapter::strip_str(&text(rollout, false)).to_string()
+        anstream::adapter::strip_str(&render(rollout, false)).to_string()
     }
 
     #[test]
@@ -302,7 +308,7 @@ rollback: v41 can handle all traffic
 
     #[test]
     fn full_detail_shows_all_values_and_a_separate_service_table() {
-        let shown = with_detail(&rollout(), false, Detail::All);
+        let shown = render_with_detail(&rollout(), false, Detail::All);
         let tables = "\
 SIGNAL      VERDICT  AT 25%        v42    v41  THRESHOLD
 error-rate  pass     error rate  0.12%  0.09%      0.20%

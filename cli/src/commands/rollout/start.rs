@@ -89,7 +89,7 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
         .admin
         .start_rollout(&args.start()?, &options)
         .await
-        .map_err(|cause| change::error(cause, &options))?;
+        .map_err(|cause| change::to_cli_error(cause, &options))?;
     let rollout = started.rollout();
 
     if started.joined {
@@ -110,9 +110,9 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
     }
 
     output.result(&started, |_| {
-        let text = screen::change_text(rollout, started.dry_run, context.uses_tls);
+        let text = screen::render_change(rollout, started.dry_run, context.uses_tls);
         if started.dry_run {
-            text + &screen::analysis::rules(&started.signals)
+            text + &screen::analysis::render_rules(&started.signals)
         } else {
             text
         }

@@ -16,7 +16,7 @@ use crate::output::rollout::{canaries, has_ended, state, style};
 use crate::output::table::{BAD, Cell, Table, wrapped};
 use crate::refresh;
 
-const STALE: &str = "this data may be stale because the responding replica has no leader. Rollouts can't advance \
+const STALE_WARNING: &str = "this data may be stale because the responding replica has no leader. Rollouts can't advance \
      or roll back without a quorum";
 
 #[derive(Debug, Args)]
@@ -74,12 +74,12 @@ impl StatusReport {
         let (possibly_stale, text) = match self {
             Self::One(one) => (
                 one.possibly_stale,
-                screen::with_detail(one.rollout(), uses_tls, detail),
+                screen::render_with_detail(one.rollout(), uses_tls, detail),
             ),
-            Self::List(list) => (list.possibly_stale, list_text(&list.rollouts)),
+            Self::List(list) => (list.possibly_stale, render_list(&list.rollouts)),
         };
         if possibly_stale {
-            wrapped("alarm:", BAD, STALE) + &text
+            wrapped("alarm:", BAD, STALE_WARNING) + &text
         } else {
             text
         }
@@ -87,7 +87,7 @@ impl StatusReport {
 }
 
 /// Renders a table of rollouts, with the active ones first.
-fn list_text(rollouts: &[Rollout]) -> String {
+fn render_list(rollouts: &[Rollout]) -> String {
     if rollouts.is_empty() {
         return "no rollouts. To start one: trimtab rollout start SERVICE GROUP\n".to_owned();
     }

@@ -92,11 +92,11 @@ async fn send(
         .admin
         .update_rollout(&request, &options)
         .await
-        .map_err(|cause| change::error(cause, &options))?;
+        .map_err(|cause| change::to_cli_error(cause, &options))?;
 
     output.result(&response, |response| {
-        let screen = screen::change_text(response.rollout(), response.dry_run, context.uses_tls);
-        change::tables(&response.changes) + &screen
+        let screen = screen::render_change(response.rollout(), response.dry_run, context.uses_tls);
+        change::render_tables(&response.changes) + &screen
     })?;
     output.warnings(&response.warnings);
 

@@ -278,6 +278,6 @@ fn abandoned_error(context: &Context, reason: &str, progress: &Progress) -> CliE
 }
 
 fn print(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
-    let text = |_: &WaitReport<'_>| screen::text(rollout, context.uses_tls);
+    let text = |_: &WaitReport<'_>| screen::render(rollout, context.uses_tls);
     context.output.result(&WaitReport { rollout }, text)
 }

@@ -21,7 +21,7 @@ const LISTEN: &str = "0A";
 
 /// TCP states in which the child may still owe a response: ESTABLISHED, SYN_RECV, FIN_WAIT1 and
 /// CLOSE_WAIT.
-const OPEN: [&str; 4] = [ESTABLISHED, "03", "04", "08"];
+const OPEN_STATES: [&str; 4] = [ESTABLISHED, "03", "04", "08"];
 
 /// A socket table entry. `ip` and `port` are the local address.
 #[derive(Debug)]
@@ -49,8 +49,8 @@ pub(crate) enum CountError {
 /// Fails if the socket table is unreadable, or if the port has no listener or connections in this
 /// network namespace.
 pub(crate) async fn count(address: &str, port: u16) -> Result<usize, CountError> {
-    let found = lookup_host(address).await.into_iter().flatten();
-    let ips: Vec<IpAddr> = found.map(|address| address.ip()).collect();
+    let resolved = lookup_host(address).await.into_iter().flatten();
+    let ips: Vec<IpAddr> = resolved.map(|address| address.ip()).collect();
 
     let mut open = count_in(&read_tables().await?, &ips, port);
     // A count of zero stops the child, so read again in case the kernel skipped a line.
@@ -107,7 +107,7 @@ fn count_in(tables: &str, ips: &[IpAddr], port: u16) -> Option<usize> {
     // Deduplicate, since the kernel can repeat lines.
     let connections: HashSet<_> = sockets
         .iter()
-        .filter(|socket| OPEN.contains(&socket.state))
+        .filter(|socket| OPEN_STATES.contains(&socket.state))
         .map(|socket| (socket.ip, socket.peer))
         .collect();
     let open = connections.len();

@@ -32,7 +32,8 @@ const NOT_FORWARDED: [Signal; 15] = [
     Signal::TERM,
     Signal::INT,
     Signal::CHILD,
-    // Ctrl-Z must suspend the supervisor, which would otherwise keep a suspended child registered.
+    // Forwarding Ctrl-Z would suspend the child while the supervisor kept it registered, so let the
+    // signal suspend the supervisor instead.
     Signal::TSTP,
     // These can't be caught.
     Signal::KILL,
@@ -110,7 +111,7 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut child = signal(SignalKind::child())?;
-    let mut forwarded = listen()?;
+    let mut forwarded = listen_for_forwarded_signals()?;
 
     let (event_sender, mut events) = mpsc::channel(EVENTS_QUEUED_MAX);
     let (results_tx, mut results_rx) = mpsc::channel(1);
@@ -181,7 +182,7 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
 }
 
 /// Installs handlers for all forwarded signals and merges them into one channel.
-fn listen() -> io::Result<mpsc::Receiver<Signal>> {
+fn listen_for_forwarded_signals() -> io::Result<mpsc::Receiver<Signal>> {
     let (sender, receiver) = mpsc::channel(SIGNALS_QUEUED_MAX);
     let all_signals = (1..=SIGNAL_NUMBER_MAX).filter_map(Signal::from_raw);
     for forwarded in all_signals.filter(|signal| !NOT_FORWARDED.contains(signal)) {
@@ -235,8 +236,8 @@ impl Executor {
     fn execute(&mut self, effect: Effect) -> Option<Input> {
         match effect {
             Effect::Start => return Some(self.start()),
-            Effect::Check => self.check(),
-            Effect::CountConnections(after) => self.count(after),
+            Effect::Check => self.spawn_health_check(),
+            Effect::CountConnections(delay) => self.spawn_connection_count(delay),
             Effect::ReportCertificate(expires_at) => {
                 self.client.report_expiring_certificate(expires_at)
             }
@@ -258,7 +259,7 @@ impl Executor {
         }
     }
 
-    fn check(&mut self) {
+    fn spawn_health_check(&mut self) {
         let checks = Arc::clone(&self.checks);
         let timeout = self.check_timeout;
         let results_tx = self.results_tx.clone();
@@ -274,12 +275,12 @@ impl Executor {
     ///
     /// Aborts any running health check, whose connection would be mistaken for an in-flight
     /// request.
-    fn count(&mut self, after: Duration) {
+    fn spawn_connection_count(&mut self, delay: Duration) {
         let address = self.address.to_string();
         let port = self.address.port();
         let results_tx = self.results_tx.clone();
         let task = tokio::spawn(async move {
-            sleep(after).await;
+            sleep(delay).await;
             let result = connections::count(&address, port).await;
             let result = result.map_err(|error| error.to_string());
             let _ = results_tx.send(Input::ConnectionsCounted(result)).await;

@@ -164,7 +164,7 @@ impl Check {
         }
     }
 
-    /// Parses a `--check` value, defaulting to the `registered` address if it doesn't include one.
+    /// Parses a `--check` value, defaulting to `registered_address` if it has no address.
     ///
     /// `credentials` must be set if the instance serves TLS.
     ///
@@ -172,7 +172,7 @@ impl Check {
     /// Fails if `text` isn't one of the forms in [`SYNTAX_HELP`].
     pub(crate) fn parse(
         text: &str,
-        registered: &str,
+        registered_address: &str,
         credentials: Option<&Credentials>,
     ) -> Result<Self, InvalidCheck> {
         let invalid = |cause| {
@@ -182,10 +182,10 @@ impl Check {
             })
         };
         let url = match text {
-            "tcp" | "grpc" => format!("{text}://{registered}"),
+            "tcp" | "grpc" => format!("{text}://{registered_address}"),
             _ if !text.starts_with('/') => text.to_owned(),
-            path if credentials.is_some() => format!("https://{registered}{path}"),
-            path => format!("http://{registered}{path}"),
+            path if credentials.is_some() => format!("https://{registered_address}{path}"),
+            path => format!("http://{registered_address}{path}"),
         };
 
         let Ok(uri) = url.parse::<Uri>() else {
@@ -229,12 +229,12 @@ impl Check {
         })
     }
 
-    /// Returns an additional TLS handshake check against `registered` if the instance serves TLS
-    /// but this check is plaintext.
-    pub(crate) fn handshake(&self, registered: &str) -> Option<Self> {
+    /// Returns an additional TLS handshake check against `registered_address` if the instance
+    /// serves TLS but this check is plaintext.
+    pub(crate) fn handshake(&self, registered_address: &str) -> Option<Self> {
         (self.credentials.is_some() && !self.uses_tls).then(|| Self {
             protocol: Protocol::Tcp,
-            address: registered.to_owned(),
+            address: registered_address.to_owned(),
             uses_tls: true,
             credentials: self.credentials.clone(),
             is_proxied: false,

@@ -25,6 +25,7 @@ pub(crate) enum StopReason {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum LogEvent {
     Started {
+        /// The child's PID.
         process: u32,
     },
     StartFailed {
@@ -50,6 +51,7 @@ pub(crate) enum LogEvent {
     },
     RegistryAvailable,
     Unready {
+        /// Number of consecutive failed health checks.
         checks: u32,
         reason: String,
     },

@@ -20,6 +20,7 @@ use crate::error::{CliError, ErrorReason};
 #[derive(Debug)]
 pub(crate) struct Program {
     path: PathBuf,
+    /// The command as the user typed it, passed to the child as `argv[0]`.
     name: OsString,
     arguments: Vec<OsString>,
     environment: Vec<(&'static str, String)>,
@@ -178,7 +179,7 @@ impl Process {
     pub(crate) fn reap(&mut self) -> Option<ChildExit> {
         while let Ok(Some((id, status))) = wait(WaitOptions::NOHANG) {
             if id == self.id {
-                self.exit = exit(status);
+                self.exit = to_child_exit(status);
             }
         }
 
@@ -191,7 +192,7 @@ impl Process {
     }
 }
 
-fn exit(status: WaitStatus) -> Option<ChildExit> {
+fn to_child_exit(status: WaitStatus) -> Option<ChildExit> {
     let byte = |number: i32| u8::try_from(number).unwrap_or(u8::MAX);
     match (status.exit_status(), status.terminating_signal()) {
         (Some(code), _) => Some(ChildExit::Code(byte(code))),

@@ -41,7 +41,7 @@ struct Registered {
     /// Whether [`RegistryEvent::Registered`] was sent.
     was_ready: bool,
     /// Whether [`RegistryEvent::Retired`] was sent.
-    retired: bool,
+    is_retired: bool,
     /// Whether the latest availability event was [`RegistryEvent::Unavailable`].
     is_unavailable: bool,
 }
@@ -49,8 +49,8 @@ struct Registered {
 impl Registered {
     async fn next_event(&mut self) -> RegistryEvent {
         tokio::select! {
-            () = self.registration.shutdown_requested(), if !self.retired => {
-                self.retired = true;
+            () = self.registration.shutdown_requested(), if !self.is_retired => {
+                self.is_retired = true;
                 RegistryEvent::Retired
             }
             reason = self.registration.registry_unavailable(), if !self.is_unavailable => {
@@ -165,7 +165,7 @@ impl RegistrationTask {
                     readiness: Some(readiness),
                     reason: String::new(),
                     was_ready: is_ready,
-                    retired: false,
+                    is_retired: false,
                     is_unavailable: false,
                 });
                 self.send(event).await;

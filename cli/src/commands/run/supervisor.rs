@@ -26,14 +26,14 @@ use crate::commands::run::readiness::Readiness;
 use crate::commands::run::termination::{ChildExit, Rejection, Termination};
 
 /// Maximum health check interval until the first success.
-const STARTING_INTERVAL: Duration = Duration::from_millis(250);
+const STARTUP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long startup health checks may fail before the error is logged and reported.
-const PENDING_AFTER: Duration = Duration::from_secs(5);
+const PENDING_LOG_DELAY: Duration = Duration::from_secs(5);
 
 /// Minimum interval between updates to the not-ready reason. Each update is a registry write, so a
 /// check that alternates between two errors must be rate limited.
-const REASON_INTERVAL: Duration = Duration::from_secs(30);
+const REASON_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long to wait for deregistration before leaving the lease to expire.
 pub(crate) const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,30 +49,30 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(100);
 enum State {
     /// The child is running but hasn't passed a health check yet.
     Starting {
-        until: Elapsed,
+        deadline: Elapsed,
     },
     /// The child has passed at least one health check.
     Serving,
     /// Waiting for callers to ack that the instance is DRAINING.
     Draining {
-        until: Elapsed,
+        deadline: Elapsed,
     },
     /// Waiting for in-flight requests to complete, as indicated by their connections closing.
     Finishing {
-        until: Elapsed,
+        deadline: Elapsed,
         /// Whether all callers have acked.
         is_acked: bool,
         /// Describes the latest connection count, for log messages.
-        open: Option<String>,
+        connection_summary: Option<String>,
     },
-    /// The stop signal has been sent. `until` is the deadline for killing the child, or `None` once
+    /// The stop signal has been sent. `deadline` is when to kill the child, or `None` once
     /// it has been killed.
     Stopping {
-        until: Option<Elapsed>,
+        deadline: Option<Elapsed>,
     },
     /// The child has exited and the instance is being deregistered.
     Deregistering {
-        until: Elapsed,
+        deadline: Elapsed,
         termination: Termination,
     },
     Terminated,
@@ -85,12 +85,14 @@ pub(crate) struct Supervisor {
     state: State,
     readiness: Readiness,
     /// When the next health check is due. `None` while one is running and during shutdown.
-    check_at: Option<Elapsed>,
+    next_check_at: Option<Elapsed>,
     /// When the latest health check started.
-    checked_at: Elapsed,
+    last_check_at: Elapsed,
+    /// The error from the most recent failed health check.
     last_failure: Option<String>,
     /// When the child's certificate expires, if it's due for renewal.
     certificate_expires_at: Option<SystemTime>,
+    /// Whether [`LogEvent::CheckPending`] has been logged.
     is_pending_logged: bool,
     /// Earliest time at which a new not-ready reason may be sent to the registry.
     next_reason_at: Elapsed,
@@ -109,16 +111,16 @@ impl Supervisor {
     pub(crate) fn new(config: SupervisorConfig) -> Self {
         Self {
             state: State::Starting {
-                until: config.start_timeout,
+                deadline: config.start_timeout,
             },
             config,
             readiness: Readiness::ready(),
-            check_at: Some(Elapsed::ZERO),
-            checked_at: Elapsed::ZERO,
+            next_check_at: Some(Elapsed::ZERO),
+            last_check_at: Elapsed::ZERO,
             last_failure: None,
             certificate_expires_at: None,
             is_pending_logged: false,
-            next_reason_at: PENDING_AFTER,
+            next_reason_at: PENDING_LOG_DELAY,
             is_registry_error_logged: false,
             desired: DesiredStatus::Absent,
             may_be_registered: false,
@@ -153,41 +155,49 @@ impl Supervisor {
     /// Returns when the next [`Input::Tick`] is due, unless another input arrives first.
     pub(crate) fn next_wake(&self) -> Option<Elapsed> {
         let deadline = match &self.state {
-            State::Draining { until } => Some(*until + DRAIN_RESPONSE_GRACE),
-            State::Starting { until }
-            | State::Finishing { until, .. }
-            | State::Deregistering { until, .. } => Some(*until),
-            State::Stopping { until } => *until,
+            State::Draining { deadline } => Some(*deadline + DRAIN_RESPONSE_GRACE),
+            State::Starting { deadline }
+            | State::Finishing { deadline, .. }
+            | State::Deregistering { deadline, .. } => Some(*deadline),
+            State::Stopping { deadline } => *deadline,
             State::Serving | State::Terminated => None,
         };
-        deadline.into_iter().chain(self.check_at).min()
+        deadline.into_iter().chain(self.next_check_at).min()
     }
 
     /// Starts a health check if one is due, and enforces the current state's deadline.
     fn handle_timers(&mut self, now: Elapsed) {
-        if self.check_at.is_some_and(|due| due <= now) {
-            self.check_at = None;
-            self.checked_at = now;
+        if self.next_check_at.is_some_and(|due| due <= now) {
+            self.next_check_at = None;
+            self.last_check_at = now;
             self.effects.push_back(Effect::Check);
         }
 
         match self.state.clone() {
-            State::Starting { until } if until <= now => self.stop(now, StopReason::NotReady),
-            State::Draining { until } if until + DRAIN_RESPONSE_GRACE <= now => {
+            State::Starting { deadline } if deadline <= now => self.stop(now, StopReason::NotReady),
+            State::Draining { deadline } if deadline + DRAIN_RESPONSE_GRACE <= now => {
                 let reason = "timed out waiting for the registry".to_owned();
                 self.log(LogEvent::DrainIncomplete { reason });
                 self.end_drain(now);
             }
-            State::Finishing { until, open, .. } if until <= now => {
-                let open = open.unwrap_or_else(|| "requests may be in flight".to_owned());
-                let reason = format!("--drain-timeout expired while {open}");
+            State::Finishing {
+                deadline,
+                connection_summary,
+                ..
+            } if deadline <= now => {
+                let connection_summary =
+                    connection_summary.unwrap_or_else(|| "requests may be in flight".to_owned());
+                let reason = format!("--drain-timeout expired while {connection_summary}");
                 self.log(LogEvent::DrainIncomplete { reason });
                 self.end_drain(now);
             }
-            State::Stopping { until: Some(until) } if until <= now => self.kill(),
-            State::Deregistering { until, termination } if until <= now => {
-                self.terminate(termination)
-            }
+            State::Stopping {
+                deadline: Some(deadline),
+            } if deadline <= now => self.kill(),
+            State::Deregistering {
+                deadline,
+                termination,
+            } if deadline <= now => self.terminate(termination),
             _ => {}
         }
     }
@@ -226,7 +236,7 @@ impl Supervisor {
             }
             State::Starting { .. } => {
                 self.log_pending(now);
-                self.config.check_interval.min(STARTING_INTERVAL)
+                self.config.check_interval.min(STARTUP_CHECK_INTERVAL)
             }
             State::Serving => {
                 self.update_readiness(now, passed);
@@ -235,11 +245,11 @@ impl Supervisor {
             // During shutdown, ignore the result and stop scheduling checks.
             _ => return,
         };
-        self.check_at = Some(now.max(self.checked_at + interval));
+        self.next_check_at = Some(now.max(self.last_check_at + interval));
 
         // Update the registry if the check is now failing for a different reason.
-        if let DesiredStatus::Unready(reported) = &self.desired
-            && self.last_failure.as_ref() != Some(reported)
+        if let DesiredStatus::Unready(reported_reason) = &self.desired
+            && self.last_failure.as_ref() != Some(reported_reason)
             && now >= self.next_reason_at
         {
             self.set_unready(now);
@@ -247,7 +257,7 @@ impl Supervisor {
     }
 
     fn set_unready(&mut self, now: Elapsed) {
-        self.next_reason_at = now + REASON_INTERVAL;
+        self.next_reason_at = now + REASON_UPDATE_INTERVAL;
         let reason = self.last_failure.clone().unwrap_or_default();
         self.set_desired(DesiredStatus::Unready(reason));
     }
@@ -265,7 +275,7 @@ impl Supervisor {
     }
 
     fn log_pending(&mut self, now: Elapsed) {
-        if !self.is_pending_logged && now >= PENDING_AFTER {
+        if !self.is_pending_logged && now >= PENDING_LOG_DELAY {
             self.is_pending_logged = true;
             let reason = self.last_failure.clone().unwrap_or_default();
             self.log(LogEvent::CheckPending { reason });
@@ -305,7 +315,7 @@ impl Supervisor {
                 self.log(LogEvent::DrainSkipped);
                 self.stop(now, StopReason::Requested);
             }
-            State::Stopping { until: Some(_) } if is_repeated => self.kill(),
+            State::Stopping { deadline: Some(_) } if is_repeated => self.kill(),
             State::Deregistering { termination, .. } if is_repeated => self.terminate(termination),
             _ => self.begin_shutdown(now, StopReason::Requested),
         }
@@ -321,10 +331,10 @@ impl Supervisor {
                     timeout: self.config.drain_timeout,
                 });
                 self.stop_reason = Some(reason);
-                self.check_at = None;
+                self.next_check_at = None;
                 self.set_desired(DesiredStatus::Draining);
                 self.state = State::Draining {
-                    until: now + self.config.drain_timeout,
+                    deadline: now + self.config.drain_timeout,
                 };
             }
             State::Draining { .. }
@@ -343,17 +353,17 @@ impl Supervisor {
             timeout: self.config.stop_timeout,
         });
         self.stop_reason = Some(reason);
-        self.check_at = None;
+        self.next_check_at = None;
         self.effects.push_back(Effect::Stop);
         self.state = State::Stopping {
-            until: Some(now + self.config.stop_timeout),
+            deadline: Some(now + self.config.stop_timeout),
         };
     }
 
     fn kill(&mut self) {
         self.log(LogEvent::Killed);
         self.effects.push_back(Effect::Kill);
-        self.state = State::Stopping { until: None };
+        self.state = State::Stopping { deadline: None };
     }
 
     fn on_registry_event(&mut self, now: Elapsed, event: RegistryEvent) {
@@ -396,7 +406,7 @@ impl Supervisor {
 
     /// Handles the drain's result, which lists any callers that didn't ack.
     fn on_drained(&mut self, now: Elapsed, result: Result<Vec<String>, String>) {
-        let State::Draining { until } = self.state else {
+        let State::Draining { deadline } = self.state else {
             return;
         };
 
@@ -408,20 +418,25 @@ impl Supervisor {
         }
 
         // Waiting for acks used up the drain timeout, leaving no time for in-flight requests.
-        if until <= now && !is_acked {
+        if deadline <= now && !is_acked {
             return self.end_drain(now);
         }
         self.effects
             .push_back(Effect::CountConnections(self.config.drain_delay));
         self.state = State::Finishing {
-            until,
+            deadline,
             is_acked,
-            open: None,
+            connection_summary: None,
         };
     }
 
     fn on_connections_counted(&mut self, now: Elapsed, result: Result<usize, String>) {
-        let State::Finishing { is_acked, open, .. } = &mut self.state else {
+        let State::Finishing {
+            is_acked,
+            connection_summary,
+            ..
+        } = &mut self.state
+        else {
             return;
         };
 
@@ -437,8 +452,8 @@ impl Supervisor {
             Err(reason) => format!("open connections cannot be counted: {reason}"),
         };
 
-        let is_first_count = open.is_none();
-        *open = Some(reason.clone());
+        let is_first_count = connection_summary.is_none();
+        *connection_summary = Some(reason.clone());
         if is_first_count {
             self.log(LogEvent::RequestsInFlight { reason });
         }
@@ -489,7 +504,7 @@ impl Supervisor {
 
     /// Deregisters the instance after the child has exited or failed to start.
     fn deregister(&mut self, now: Elapsed, termination: Termination) {
-        self.check_at = None;
+        self.next_check_at = None;
         if self.desired != DesiredStatus::Absent {
             // Only report the exit code if the child exited without being asked to.
             let status = match (&termination, &self.stop_reason) {
@@ -501,7 +516,7 @@ impl Supervisor {
 
         if self.may_be_registered {
             self.state = State::Deregistering {
-                until: now + DEREGISTER_TIMEOUT,
+                deadline: now + DEREGISTER_TIMEOUT,
                 termination,
             };
         } else {

@@ -39,7 +39,7 @@ const CONTENT_VARIABLE: &str = "GRPC_XDS_BOOTSTRAP_CONFIG";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// TCP keepalive interval, used to detect dead hosts.
-const KEEPALIVE: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Backoff after a failed `accept`, such as when the process runs out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -178,8 +178,8 @@ impl Replicas {
         stream.set_nodelay(true)?;
         SockRef::from(&stream).set_tcp_keepalive(
             &TcpKeepalive::new()
-                .with_time(KEEPALIVE)
-                .with_interval(KEEPALIVE),
+                .with_time(KEEPALIVE_INTERVAL)
+                .with_interval(KEEPALIVE_INTERVAL),
         )?;
 
         let Some(credentials) = &self.credentials else {

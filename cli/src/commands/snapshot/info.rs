@@ -23,6 +23,7 @@ pub(super) struct SnapshotInfo {
     replica: u64,
     index: u64,
     term: u64,
+    /// Number of included log entries that the replica didn't know to be committed.
     unconfirmed_entries: u64,
     /// Highest index that the replica knew to be committed. Only set for data directories.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -143,7 +144,7 @@ impl SnapshotInfo {
             (_, unconfirmed) => vec![format!(
                 "{} at the end of the log {} unconfirmed when the replica stopped but {} \
                  included, so a change with an unknown outcome may be in effect",
-                entries(unconfirmed),
+                format_entry_count(unconfirmed),
                 if unconfirmed == 1 { "was" } else { "were" },
                 if unconfirmed == 1 { "is" } else { "are" },
             )],
@@ -183,7 +184,7 @@ impl SnapshotInfo {
             );
         }
         if self.source == "directory" {
-            line("unconfirmed", &entries(self.unconfirmed_entries));
+            line("unconfirmed", &format_entry_count(self.unconfirmed_entries));
         }
         if let (Some(at), Some(version)) = (&self.saved_at, &self.version) {
             line("saved", &format!("{at} by trimtab {version}"));
@@ -219,7 +220,7 @@ pub(super) fn contents(services: u64, groups: u64, instances: u64) -> String {
     parts.join(", ")
 }
 
-fn entries(number: u64) -> String {
+fn format_entry_count(number: u64) -> String {
     match number {
         1 => "1 entry".to_owned(),
         number => format!("{} entries", format_count(number)),

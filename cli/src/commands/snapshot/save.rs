@@ -33,7 +33,7 @@ Examples:
 
 /// Default timeout for finding a replica with a quorum. Each replica without one takes 3 seconds to
 /// respond.
-const SAVE_DEADLINE: Duration = Duration::from_secs(10);
+const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub(super) struct SaveArgs {
@@ -57,13 +57,13 @@ pub(super) struct SaveArgs {
 pub(super) async fn run(args: &SaveArgs, context: &Context) -> Result<(), CliError> {
     let mut target = Target::open(&args.file, args.force)?;
     let damage = match &args.data_dir {
-        Some(directory) => from_directory(directory, args.allow_stale, &mut target)?,
+        Some(directory) => save_from_directory(directory, args.allow_stale, &mut target)?,
         None => {
             let admin = match context.timeout() {
                 Some(_) => context.admin.clone(),
-                None => context.admin.clone().with_timeout(SAVE_DEADLINE),
+                None => context.admin.clone().with_timeout(SAVE_TIMEOUT),
             };
-            from_registry(&admin, args.allow_stale, &mut target).await?;
+            save_from_registry(&admin, args.allow_stale, &mut target).await?;
             None
         }
     };
@@ -82,7 +82,7 @@ pub(super) async fn run(args: &SaveArgs, context: &Context) -> Result<(), CliErr
     context.output.result(&info, SnapshotInfo::to_text)
 }
 
-async fn from_registry(
+async fn save_from_registry(
     admin: &AdminClient,
     allow_stale: bool,
     target: &mut Target,
@@ -95,7 +95,7 @@ async fn from_registry(
 }
 
 /// Writes a stopped replica's state to `target`, and returns any damage found in its directory.
-fn from_directory(
+fn save_from_directory(
     directory: &Path,
     allow_stale: bool,
     target: &mut Target,

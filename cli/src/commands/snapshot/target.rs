@@ -73,13 +73,13 @@ impl Target {
     pub(super) fn finish(self) -> Result<SnapshotFile, BackupError> {
         match self {
             Self::File(file) => {
-                let checked = SnapshotFile::read(file.temporary_path())?;
+                let snapshot = SnapshotFile::read(file.temporary_path())?;
                 file.finish()?;
-                Ok(checked)
+                Ok(snapshot)
             }
             Self::Stream { path, content } => {
                 let name = path.as_deref().unwrap_or(Path::new("stdout"));
-                let checked = SnapshotFile::read_from(&content[..], content.len() as u64, name)?;
+                let snapshot = SnapshotFile::read_from(&content[..], content.len() as u64, name)?;
 
                 let write_result = match &path {
                     Some(path) => File::options()
@@ -97,7 +97,7 @@ impl Target {
                     path: name.to_owned(),
                     source,
                 })?;
-                Ok(checked)
+                Ok(snapshot)
             }
         }
     }

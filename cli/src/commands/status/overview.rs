@@ -68,7 +68,7 @@ impl Listing {
             text.push_str(&lines_below_row(status));
         }
 
-        text.push_str(&self.lost_groups());
+        text.push_str(&self.render_reroute_note());
         if self.hidden > 0 {
             let hidden = format_count(self.hidden as u64);
             let note =
@@ -123,7 +123,7 @@ impl Listing {
     }
 
     /// Renders a note listing the services that need rerouting, such as after a restore.
-    fn lost_groups(&self) -> String {
+    fn render_reroute_note(&self) -> String {
         let lost: Vec<&str> = self
             .overview
             .services

@@ -25,18 +25,18 @@ const LIST_LENGTH_MAX: usize = 5;
 ///
 /// `all` includes stopped groups that are hidden by default, and `uses_tls` is whether this command
 /// connects over TLS.
-pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> String {
-    header(status)
-        + &groups(status, all)
-        + &statuses(status)
-        + &failing_instances(status)
-        + &not_ready(status)
-        + &drained(status, uses_tls)
-        + &third_party_callers(status, uses_tls)
+pub(super) fn render(status: &DescribeResponse, all: bool, uses_tls: bool) -> String {
+    render_header(status)
+        + &render_groups(status, all)
+        + &render_statuses(status)
+        + &render_failing_instances(status)
+        + &render_unready_instances(status)
+        + &render_drained_instances(status, uses_tls)
+        + &render_third_party_callers(status, uses_tls)
 }
 
 /// Renders the route, rollout, caller summary and alarms.
-fn header(status: &DescribeResponse) -> String {
+fn render_header(status: &DescribeResponse) -> String {
     let route = format!(
         "{}, revision {}, route set by revision {}",
         route_line(status.route()),
@@ -52,7 +52,7 @@ fn header(status: &DescribeResponse) -> String {
     if let Some(rollout) = &status.rollout {
         text.push_str(&rollout_line("", rollout));
     }
-    text.push_str(&callers(status));
+    text.push_str(&render_caller_summary(status));
     text.push_str(&alarm::list(&status.alarms));
     for warning in &status.warnings {
         text.push_str(&wrapped("warning:", NOTICE, warning));
@@ -61,7 +61,7 @@ fn header(status: &DescribeResponse) -> String {
 }
 
 /// Renders the group table and its notes.
-fn groups(status: &DescribeResponse, all: bool) -> String {
+fn render_groups(status: &DescribeResponse, all: bool) -> String {
     let shown: Vec<_> = if all {
         status.groups.iter().collect()
     } else {
@@ -77,7 +77,7 @@ fn groups(status: &DescribeResponse, all: bool) -> String {
         );
         text.push_str(&wrapped("note:", NOTICE, &note));
     }
-    text.push_str(&request_notes(&shown));
+    text.push_str(&render_request_notes(&shown));
     for note in route::in_flight_notes(status) {
         text.push_str(&wrapped("note:", NOTICE, &note));
     }
@@ -103,7 +103,7 @@ fn groups(status: &DescribeResponse, all: bool) -> String {
     text
 }
 
-fn callers(status: &DescribeResponse) -> String {
+fn render_caller_summary(status: &DescribeResponse) -> String {
     let callers = match status.callers {
         0 => "no callers".to_owned(),
         callers => format!(
@@ -175,7 +175,7 @@ fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
 
 /// Renders notes on requests that the group table doesn't show, and on estimated or unknown
 /// latencies.
-fn request_notes(groups: &[&GroupStatus]) -> String {
+fn render_request_notes(groups: &[&GroupStatus]) -> String {
     let list_groups = |item: fn(&GroupStatus) -> Option<String>| {
         let items: Vec<String> = groups.iter().filter_map(|group| item(group)).collect();
         items.join(", ")
@@ -237,7 +237,7 @@ pub(super) fn ready_cell(ready: u32, instances: u32, gone_for: Option<Duration>)
 }
 
 /// Renders the most common unsuccessful responses, by method and status.
-fn statuses(status: &DescribeResponse) -> String {
+fn render_statuses(status: &DescribeResponse) -> String {
     let mut entries: Vec<_> = status
         .groups
         .iter()
@@ -264,7 +264,7 @@ fn statuses(status: &DescribeResponse) -> String {
 }
 
 /// Renders the instances with the most errors, or nothing if there were none.
-fn failing_instances(status: &DescribeResponse) -> String {
+fn render_failing_instances(status: &DescribeResponse) -> String {
     let mut failing: Vec<&InstanceDetail> = status
         .instances
         .iter()
@@ -290,7 +290,7 @@ fn failing_instances(status: &DescribeResponse) -> String {
 }
 
 /// Lists the instances that aren't ready and why, starting with the longest wait.
-fn not_ready(status: &DescribeResponse) -> String {
+fn render_unready_instances(status: &DescribeResponse) -> String {
     let mut unready: Vec<_> = status
         .instances
         .iter()
@@ -329,7 +329,7 @@ fn not_ready(status: &DescribeResponse) -> String {
 }
 
 /// Lists operator-drained instances, each with the command to undrain it.
-fn drained(status: &DescribeResponse, uses_tls: bool) -> String {
+fn render_drained_instances(status: &DescribeResponse, uses_tls: bool) -> String {
     let line = |drain: &DrainedInstance| {
         let id = &drain.instance_id;
         let when = format_age(drain.at());
@@ -353,7 +353,7 @@ fn drained(status: &DescribeResponse, uses_tls: bool) -> String {
 }
 
 /// Renders the callers that don't use the client crate, or nothing if there are none.
-fn third_party_callers(status: &DescribeResponse, uses_tls: bool) -> String {
+fn render_third_party_callers(status: &DescribeResponse, uses_tls: bool) -> String {
     if status.third_party_callers.is_empty() {
         return String::new();
     }
@@ -441,7 +441,7 @@ mod tests {
     use crate::testing::catalog;
 
     fn plain(status: &DescribeResponse, all: bool) -> String {
-        anstream::adapter::strip_str(&text(status, all, false)).to_string()
+        anstream::adapter::strip_str(&render(status, all, false)).to_string()
     }
 
     #[test]
@@ -536,7 +536,8 @@ note: latency not reported by callers: v41
             third_party_callers_total: 1_003,
             ..catalog()
         };
-        let plain = anstream::adapter::strip_str(&third_party_callers(&status, false)).to_string();
+        let plain =
+            anstream::adapter::strip_str(&render_third_party_callers(&status, false)).to_string();
         assert_eq!(
             plain,
             "\

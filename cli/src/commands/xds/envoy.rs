@@ -18,11 +18,11 @@ use crate::args::positive_duration;
 use crate::error::{CliError, ErrorReason};
 
 /// The name of the Envoy cluster that contains the replicas.
-const REGISTRY: &str = "trimtab-registry";
+const REGISTRY_CLUSTER: &str = "trimtab-registry";
 
 /// The Envoy cluster for exporting request statistics. It contains the same replicas as
-/// [`REGISTRY`], but is separate so that a stalled export can't delay route updates.
-const REPORTS: &str = "trimtab-reports";
+/// [`REGISTRY_CLUSTER`], but is separate so that a stalled export can't delay route updates.
+const REPORTS_CLUSTER: &str = "trimtab-reports";
 
 const CONNECTIONS_DEFAULT: u32 = 50_000;
 
@@ -35,7 +35,7 @@ pub(super) struct EnvoyArgs {
     listen: Option<SocketAddr>,
     /// Act as a Kubernetes namespace's gateway, routing only to its services and also accepting
     /// their Kubernetes DNS names
-    #[arg(long, value_name = "SOURCE/NAMESPACE", value_parser = namespace, requires = "listen")]
+    #[arg(long, value_name = "SOURCE/NAMESPACE", value_parser = parse_namespace, requires = "listen")]
     #[arg(conflicts_with_all = ["services", "group_names", "static_listener", "sticky_header", "sticky_cookie"])]
     gateway: Option<String>,
     /// Additional gateway address for ingress traffic, which only serves the names given by --host
@@ -49,11 +49,11 @@ pub(super) struct EnvoyArgs {
     static_listener: bool,
     /// Public hostname for a service, such as shop=www.example.com. SERVICE is optional if there is
     /// only one. Can be repeated
-    #[arg(long = "host", value_name = "[SERVICE=]HOST", value_parser = |text: &str| per_service(text, name))]
+    #[arg(long = "host", value_name = "[SERVICE=]HOST", value_parser = |text: &str| parse_per_service(text, parse_name))]
     hosts: Vec<(Option<String>, String)>,
     /// Return 504 if response headers don't arrive within this time. Can be repeated [default: no
     /// timeout]
-    #[arg(long = "response-timeout", value_name = "[SERVICE=]DURATION", value_parser = |text: &str| per_service(text, timeout))]
+    #[arg(long = "response-timeout", value_name = "[SERVICE=]DURATION", value_parser = |text: &str| parse_per_service(text, parse_timeout))]
     response_timeouts: Vec<(Option<String>, Duration)>,
     /// Maximum number of downstream connections [default: 50000]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -69,10 +69,10 @@ pub(super) struct EnvoyArgs {
     #[arg(long, requires = "listen")]
     no_bodies: bool,
     /// Route requests with the same value for this header to the same release
-    #[arg(long, value_name = "NAME", value_parser = name, conflicts_with = "sticky_cookie")]
+    #[arg(long, value_name = "NAME", value_parser = parse_name, conflicts_with = "sticky_cookie")]
     sticky_header: Option<String>,
     /// Keep each browser on one release by setting a cookie with this name
-    #[arg(long, value_name = "NAME", value_parser = name)]
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
     sticky_cookie: Option<String>,
     /// Number of trusted proxies in front of Envoy, whose X-Forwarded-Proto is preserved [default:
     /// 0]
@@ -101,14 +101,14 @@ pub(super) fn bootstrap(
         "transport_api_version": "V3",
         "set_node_on_first_message_only": true,
         "grpc_services": [{ "envoy_grpc": {
-            "cluster_name": REGISTRY,
+            "cluster_name": REGISTRY_CLUSTER,
             // Envoy's default backoff could delay reconnecting by up to 30 seconds after the
             // registry recovers.
             "retry_policy": { "retry_back_off": { "base_interval": "0.5s", "max_interval": "4s" } },
         } }],
     });
     let ads_source = json!({ "resource_api_version": "V3", "ads": {} });
-    let trimtab_metadata = metadata(services, args)?;
+    let trimtab_metadata = node_metadata(services, args)?;
 
     let mut bootstrap = json!({
         "node": {
@@ -126,7 +126,7 @@ pub(super) fn bootstrap(
             "load_stats_config": {
                 "api_type": "GRPC",
                 "transport_api_version": "V3",
-                "grpc_services": [{ "envoy_grpc": { "cluster_name": REGISTRY } }],
+                "grpc_services": [{ "envoy_grpc": { "cluster_name": REGISTRY_CLUSTER } }],
             },
         },
         // Rules match the joined values of a repeated header, as in all other clients.
@@ -134,7 +134,7 @@ pub(super) fn bootstrap(
             "name": "trimtab",
             "static_layer": { "envoy.reloadable_features.match_headers_individually": false },
         }] },
-        "static_resources": { "clusters": [registry(REGISTRY, servers, tls)] },
+        "static_resources": { "clusters": [registry_cluster(REGISTRY_CLUSTER, servers, tls)] },
         "overload_manager": { "resource_monitors": [connection_limit(args)] },
     });
 
@@ -144,12 +144,15 @@ pub(super) fn bootstrap(
         } else {
             part_of
         };
-        for (field, value) in request_stats::bootstrap_fields(REPORTS, part_of) {
+        for (field, value) in request_stats::bootstrap_fields(REPORTS_CLUSTER, part_of) {
             bootstrap[field] = value;
         }
 
         let resources = &mut bootstrap["static_resources"];
-        resources["clusters"] = json!([registry(REGISTRY, servers, tls), reports(servers, tls)]);
+        resources["clusters"] = json!([
+            registry_cluster(REGISTRY_CLUSTER, servers, tls),
+            reports_cluster(servers, tls)
+        ]);
         if args.static_listener {
             resources["listeners"] = json!([listener(listen, args)]);
         }
@@ -213,7 +216,7 @@ fn services_by_host<'a>(
 }
 
 /// Returns the node metadata, which tells the registry how to configure this Envoy.
-fn metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
+fn node_metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
     check_named_services(services, args)?;
 
     let hosts = services_by_host(services, args)?;
@@ -280,29 +283,29 @@ fn connection_limit(args: &EnvoyArgs) -> Value {
 
 /// Returns the Envoy cluster for request statistics. Exports are sent round-robin, and a failing
 /// replica is temporarily ejected.
-fn reports(servers: &Servers, tls: Option<&TlsFiles>) -> Value {
-    let mut cluster = registry(REPORTS, servers, tls);
+fn reports_cluster(servers: &Servers, tls: Option<&TlsFiles>) -> Value {
+    let mut cluster = registry_cluster(REPORTS_CLUSTER, servers, tls);
     cluster["outlier_detection"] = json!({ "consecutive_5xx": 1, "max_ejection_percent": 50 });
     cluster
 }
 
 /// Parses `[SERVICE=]VALUE`.
-fn per_service<T>(
+fn parse_per_service<T>(
     text: &str,
     parse: fn(&str) -> Result<T, String>,
 ) -> Result<(Option<String>, T), String> {
     match text.split_once('=') {
-        Some((service, value)) => Ok((Some(name(service)?), parse(value)?)),
+        Some((service, value)) => Ok((Some(parse_name(service)?), parse(value)?)),
         None => Ok((None, parse(text)?)),
     }
 }
 
-fn namespace(text: &str) -> Result<String, &'static str> {
+fn parse_namespace(text: &str) -> Result<String, &'static str> {
     let parsed = SourceNamespace::parse(text).map(|namespace| namespace.to_string());
     parsed.ok_or("must be SOURCE/NAMESPACE, for example kubernetes/shop")
 }
 
-fn timeout(text: &str) -> Result<Duration, String> {
+fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = positive_duration(text).map_err(|error| error.to_string())?;
     if !(0.001..=86_400.0).contains(&timeout.as_secs_f64()) {
         return Err("must be between 1ms and 24h".to_owned());
@@ -311,7 +314,7 @@ fn timeout(text: &str) -> Result<Duration, String> {
 }
 
 /// Validates a host, header or cookie name.
-fn name(text: &str) -> Result<String, String> {
+fn parse_name(text: &str) -> Result<String, String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if (1..=253).contains(&text.len()) && text.bytes().all(is_allowed) {
         return Ok(text.to_owned());
@@ -321,7 +324,7 @@ fn name(text: &str) -> Result<String, String> {
 
 /// Returns an Envoy cluster containing the replicas. If a connection drops or stops responding, the
 /// next stream fails over to another replica.
-fn registry(name: &str, servers: &Servers, tls: Option<&TlsFiles>) -> Value {
+fn registry_cluster(name: &str, servers: &Servers, tls: Option<&TlsFiles>) -> Value {
     let endpoints: Vec<Value> = servers
         .0
         .iter()

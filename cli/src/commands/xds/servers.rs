@@ -73,7 +73,7 @@ impl Servers {
             });
         }
 
-        let mut found = BTreeSet::new();
+        let mut resolved_addresses = BTreeSet::new();
         for (host, port) in &self.0 {
             let addresses = lookup_host((host.as_str(), *port)).await.map_err(|error| {
                 let message = format!("failed to resolve {host}: {error}");
@@ -82,13 +82,13 @@ impl Servers {
                          of them",
                 )
             })?;
-            found.extend(addresses);
+            resolved_addresses.extend(addresses);
         }
-        Ok(uri(&found))
+        Ok(address_list_uri(&resolved_addresses))
     }
 }
 
-fn uri(addresses: &BTreeSet<SocketAddr>) -> String {
+fn address_list_uri(addresses: &BTreeSet<SocketAddr>) -> String {
     // A URI can't mix address families. IPv4 sorts first, so it's preferred when available.
     let is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
     let same_family = addresses

@@ -105,7 +105,7 @@ impl TlsFiles {
             });
             let path = self.secret_path(name);
             let text = format!("{:#}\n", json!({ "resources": [secret] }));
-            replace(Path::new(&path), &text).map_err(|error| {
+            replace_file(Path::new(&path), &text).map_err(|error| {
                 let message = format!("failed to write {path}: {error}");
                 CliError::new(ErrorReason::Failed, message)
                     .hint("choose a writable directory with --secrets")
@@ -160,7 +160,7 @@ impl TlsFiles {
 /// Atomically replaces a file by writing a new one and renaming it.
 ///
 /// This avoids following a symlink planted by another user who owns the directory.
-fn replace(path: &Path, text: &str) -> io::Result<()> {
+fn replace_file(path: &Path, text: &str) -> io::Result<()> {
     let new = path.with_extension("json.new");
     // Clean up any leftover from an earlier run. If removal fails, `create_new` reports an error.
     let _ = fs::remove_file(&new);

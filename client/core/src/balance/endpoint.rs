@@ -98,20 +98,20 @@ impl<C: Connection> Endpoint<C> {
         self.stats().outliers.is_ejected()
     }
 
-    /// Records the start of a request. Must be paired with [`Endpoint::request_ended`].
+    /// Records the start of a request. Must be paired with [`Endpoint::record_request_end`].
     ///
     /// If `follows_weights` is false, the request is excluded from observed traffic shares and
     /// canary analysis.
-    pub fn request_started(
+    pub fn record_request_start(
         &self,
         request: Option<&request::Parts>,
         bucket: Option<Bucket>,
         follows_weights: bool,
         now: Instant,
     ) -> InFlightRequest {
-        self.stats().request_started();
+        self.stats().record_request_start();
         self.group_load
-            .request_started(&self.id, request, bucket, follows_weights, now)
+            .record_request_start(&self.id, request, bucket, follows_weights, now)
     }
 
     /// Links an attempt to its streamed body, so the endpoint isn't blamed for the body's problems.
@@ -120,23 +120,25 @@ impl<C: Connection> Endpoint<C> {
     }
 
     /// Records a retry of an attempt that was already counted as a failure.
-    pub fn request_retried(&self) {
-        self.group_load.request_retried();
+    pub fn record_retry(&self) {
+        self.group_load.record_retry();
     }
 
     /// Records the request's latency when its response headers arrive.
     ///
     /// Don't call this for a response that counts as an endpoint failure. Time spent streaming the
     /// body is excluded, since it depends on the request.
-    pub fn response_started(&self, request: &mut InFlightRequest, now: Instant) {
-        self.group_load.response_started(&self.id, request, now);
+    pub fn record_response_start(&self, request: &mut InFlightRequest, now: Instant) {
+        self.group_load
+            .record_response_start(&self.id, request, now);
         let latency = now.saturating_duration_since(request.started);
         self.stats().latency().record(now, latency);
     }
 
     /// Offers a response to the sampler that collects response features during a rollout.
     ///
-    /// Call this after [`Endpoint::response_started`]. `random` must return a number from 0 to 1.
+    /// Call this after [`Endpoint::record_response_start`]. `random` must return a number
+    /// from 0 to 1.
     pub fn sample_response(
         &self,
         request: &mut InFlightRequest,
@@ -154,12 +156,17 @@ impl<C: Connection> Endpoint<C> {
     /// [`EndpointSet::tick`](crate::balance::endpoint_set::EndpointSet::tick) should run soon to
     /// eject it.
     #[must_use = "the endpoint may have to be ejected"]
-    pub fn request_ended(&self, request: &InFlightRequest, outcome: Outcome, now: Instant) -> bool {
-        let outcome = request.attribute(outcome, now);
+    pub fn record_request_end(
+        &self,
+        request: &InFlightRequest,
+        outcome: Outcome,
+        now: Instant,
+    ) -> bool {
+        let outcome = request.attribute_outcome(outcome, now);
         let stats = self.stats();
-        stats.request_ended();
+        stats.record_request_end();
         self.group_load
-            .request_ended(&self.id, request, outcome, now);
+            .record_request_end(&self.id, request, outcome, now);
         if outcome == Outcome::NotSent {
             return false;
         }
@@ -176,7 +183,7 @@ impl<C: Connection> Endpoint<C> {
         };
         let has_reached_failure_limit = stats.outliers.record(outcome_for_ejection);
 
-        // `response_started` already recorded the latency of requests that got a response.
+        // `record_response_start` already recorded the latency of requests that got a response.
         let has_failed = matches!(
             outcome,
             Outcome::Failure

@@ -35,7 +35,7 @@ pub struct EndpointSet<C> {
     caller: Arc<CallerInfo>,
     loads: Arc<Loads>,
     /// The latest view, exactly as received.
-    received: Arc<View>,
+    received_view: Arc<View>,
     /// The cluster that sent the latest view, or `None` if the view came from the disk cache.
     cluster: Option<u64>,
     /// The latest view plus any retained endpoints.
@@ -62,7 +62,7 @@ impl<C: Connection> EndpointSet<C> {
     /// Creates an empty set.
     pub fn new(caller: Arc<CallerInfo>, loads: Arc<Loads>, now: Instant) -> Self {
         Self {
-            received: Arc::default(),
+            received_view: Arc::default(),
             cluster: None,
             view: Arc::default(),
             retained: RetainedEndpoints::default(),
@@ -109,16 +109,20 @@ impl<C: Connection> EndpointSet<C> {
         // Revisions aren't comparable across clusters, so treat any address reuse reported by a
         // different cluster as new.
         let known_revision = if cluster == self.cluster {
-            self.received.revision
+            self.received_view.revision
         } else {
             0
         };
-        let has_address_reuse = view.address_reuse > known_revision;
+        let has_address_reuse = view.address_reuse_revision > known_revision;
 
         let is_healthy = |instance: &Instance| is_healthy(&self.endpoints, instance);
-        let retained =
-            self.retained
-                .apply_view(&self.received, &view, has_address_reuse, is_healthy, now);
+        let retained = self.retained.apply_view(
+            &self.received_view,
+            &view,
+            has_address_reuse,
+            is_healthy,
+            now,
+        );
         if retained > 0 {
             tracing::info!(
                 service = &*self.service,
@@ -129,9 +133,9 @@ impl<C: Connection> EndpointSet<C> {
             );
         }
 
-        self.received = view;
+        self.received_view = view;
         self.cluster = cluster;
-        self.set_endpoints(self.retained.add_to(&self.received), now, connect);
+        self.set_endpoints(self.retained.add_to(&self.received_view), now, connect);
 
         for endpoint in self.endpoints.values() {
             if endpoint.status != InstanceStatus::Retained {
@@ -155,7 +159,7 @@ impl<C: Connection> EndpointSet<C> {
         let has_subset = |group: &Group| self.subset_size(group).is_some();
         // Subsets replace their disconnected instances, so they can change without a new view.
         if released || self.view.groups.iter().any(has_subset) {
-            let view = self.retained.add_to(&self.received);
+            let view = self.retained.add_to(&self.received_view);
             self.set_endpoints(view, now, &mut connect);
         }
 
@@ -227,8 +231,8 @@ impl<C: Connection> EndpointSet<C> {
         now: Instant,
         rng: &mut impl Rng,
     ) -> Option<UnreachableCounter> {
-        // Skip drained groups, which are unreachable on purpose. The registry also allows for
-        // drains, but not when a report arrives long afterward.
+        // Skip drained groups, which are unreachable on purpose. The registry also ignores these
+        // counts during a drain, but it can't do so if our report arrives long after the drain.
         let mut groups = fallback.unreachable.clone();
         groups.retain(|group| !self.view.is_drained(group));
 
@@ -375,8 +379,9 @@ impl<C: Connection> EndpointSet<C> {
                 // In-flight requests still complete.
                 let is_wanted = is_selected && instance.status != InstanceStatus::Draining;
 
-                let mut known = previous.remove(&instance.id);
-                let obsolete = known.take_if(|known| has_moved(known, instance) || !is_wanted);
+                let mut existing = previous.remove(&instance.id);
+                let obsolete =
+                    existing.take_if(|existing| has_moved(existing, instance) || !is_wanted);
                 if let Some(obsolete) = obsolete {
                     obsolete.connection.close();
                 }
@@ -384,8 +389,8 @@ impl<C: Connection> EndpointSet<C> {
                     continue;
                 }
 
-                let connection = match &known {
-                    Some(known) => reuse_connection(known, instance),
+                let connection = match &existing {
+                    Some(existing) => reuse_connection(existing, instance),
                     None => connect(&instance.address, instance.tls_identity.as_ref()),
                 };
                 let endpoint = Endpoint {
@@ -398,7 +403,7 @@ impl<C: Connection> EndpointSet<C> {
                     tls_identity: instance.tls_identity.clone(),
                     connection,
                     group_load: Arc::clone(&group_load),
-                    metrics: self.instance_counters(known.as_deref(), group, instance),
+                    metrics: self.instance_counters(existing.as_deref(), group, instance),
                 };
                 self.endpoints
                     .insert(Arc::clone(&instance.id), Arc::new(endpoint));
@@ -413,19 +418,19 @@ impl<C: Connection> EndpointSet<C> {
 
     /// Returns an instance's request counters, or `None` if per-instance metrics are disabled.
     ///
-    /// The counters are labeled by group, so those in `known` are only reused if the instance's
+    /// The counters are labeled by group, so those in `existing` are only reused if the instance's
     /// group hasn't changed.
     fn instance_counters(
         &self,
-        known: Option<&Endpoint<C>>,
+        existing: Option<&Endpoint<C>>,
         group: &Group,
         instance: &Instance,
     ) -> Option<RequestCounters> {
-        if let Some(known) = known
-            && known.group == group.name
-            && known.metrics.is_some()
+        if let Some(existing) = existing
+            && existing.group == group.name
+            && existing.metrics.is_some()
         {
-            return known.metrics.clone();
+            return existing.metrics.clone();
         }
 
         self.caller
@@ -461,13 +466,13 @@ fn has_moved<C: Connection>(endpoint: &Endpoint<C>, instance: &Instance) -> bool
 }
 
 /// Returns an existing endpoint's connection for use by its replacement.
-fn reuse_connection<C: Connection>(known: &Endpoint<C>, instance: &Instance) -> Arc<C> {
+fn reuse_connection<C: Connection>(existing: &Endpoint<C>, instance: &Instance) -> Arc<C> {
     // Connection attempts may have failed before the instance became ready. Skip the backoff so
     // that it can start receiving traffic right away.
-    if instance.status == InstanceStatus::Ready && known.status != InstanceStatus::Ready {
-        known.connection.retry_now();
+    if instance.status == InstanceStatus::Ready && existing.status != InstanceStatus::Ready {
+        existing.connection.retry_now();
     }
-    Arc::clone(&known.connection)
+    Arc::clone(&existing.connection)
 }
 
 /// Returns `true` if the endpoint is still connected to the process that the registry listed.

@@ -31,6 +31,7 @@ pub enum ConnectionState {
 /// An endpoint's connection state, load and request outcomes.
 #[derive(Debug)]
 pub struct EndpointStats {
+    /// A [`ConnectionState`] discriminant.
     state: AtomicU8,
     free_streams: AtomicU32,
     in_flight: AtomicU32,
@@ -138,11 +139,11 @@ impl EndpointStats {
         self.in_flight.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn request_started(&self) {
+    pub(crate) fn record_request_start(&self) {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn request_ended(&self) {
+    pub(crate) fn record_request_end(&self) {
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
 

@@ -134,7 +134,7 @@ impl Fallback {
 }
 
 /// Returns the levels that `policy` allows, in order of preference.
-fn levels(policy: FallbackPolicy) -> &'static [FallbackLevel] {
+fn allowed_levels(policy: FallbackPolicy) -> &'static [FallbackLevel] {
     use FallbackLevel::{Dark, Remote, Retiring, Standby, Weighted};
     match policy {
         FallbackPolicy::None => &[Weighted],
@@ -147,7 +147,7 @@ fn levels(policy: FallbackPolicy) -> &'static [FallbackLevel] {
 pub(crate) fn should_wait<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> bool {
     groups
         .iter()
-        .filter(|group| levels(policy).contains(&group.level()))
+        .filter(|group| allowed_levels(policy).contains(&group.level()))
         .flat_map(|group| &group.candidates)
         .any(|candidate| candidate.state != ConnectionState::Disconnected)
 }
@@ -158,7 +158,7 @@ fn choose_level<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> Fall
             .iter()
             .any(|group| group.level() == *level && group.is_reachable())
     };
-    levels(policy)
+    allowed_levels(policy)
         .iter()
         .copied()
         .find(is_reachable)

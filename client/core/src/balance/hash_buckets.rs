@@ -8,7 +8,7 @@ use crate::sticky::{BUCKETS, Bucket};
 #[derive(Debug, Default)]
 pub(crate) struct HashBuckets {
     /// Each range's exclusive end, and the index of the active group that owns it.
-    intervals: Box<[(u16, usize)]>,
+    ranges: Box<[(u16, usize)]>,
 }
 
 impl HashBuckets {
@@ -22,27 +22,25 @@ impl HashBuckets {
             .filter_map(|(weight, position)| Some((*weight, (*position)?)))
             .collect();
 
-        let mut intervals = Vec::new();
+        let mut ranges = Vec::new();
         let mut start = 0;
         for (end, position) in divide(0, BUCKETS, groups) {
             match position {
-                Some(position) => intervals.push((end, position)),
-                None => intervals.extend(divide(start, end, &active)),
+                Some(position) => ranges.push((end, position)),
+                None => ranges.extend(divide(start, end, &active)),
             }
             start = end;
         }
 
         Self {
-            intervals: intervals.into(),
+            ranges: ranges.into(),
         }
     }
 
     /// Returns the index of the group that owns `bucket`, or `None` if no group is active.
     pub(crate) fn group_for_bucket(&self, bucket: Bucket) -> Option<usize> {
         let is_before = |(end, _): &(u16, usize)| *end <= bucket.number();
-        let (_, group) = self
-            .intervals
-            .get(self.intervals.partition_point(is_before))?;
+        let (_, group) = self.ranges.get(self.ranges.partition_point(is_before))?;
         Some(*group)
     }
 }
@@ -57,10 +55,10 @@ pub(crate) fn rank(order: &[Arc<str>], group: &str) -> usize {
 fn divide<G: Copy>(start: u16, end: u16, groups: &[(u32, G)]) -> Vec<(u16, G)> {
     let total_weight: u64 = groups.iter().map(|(weight, _)| u64::from(*weight)).sum();
     let mut cumulative = 0;
-    let interval_end = |(weight, group): &(u32, G)| {
+    let range_end = |(weight, group): &(u32, G)| {
         cumulative += u64::from(*weight);
         let length = u64::from(end - start) * cumulative / total_weight.max(1);
         (start + length as u16, *group)
     };
-    groups.iter().map(interval_end).collect()
+    groups.iter().map(range_end).collect()
 }

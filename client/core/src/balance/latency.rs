@@ -17,7 +17,7 @@ pub(crate) struct LatencyAverage(Mutex<Option<Average>>);
 struct Average {
     seconds: f64,
     samples: u32,
-    updated: Instant,
+    updated_at: Instant,
 }
 
 impl LatencyAverage {
@@ -28,7 +28,7 @@ impl LatencyAverage {
         let average = guard.get_or_insert(Average {
             seconds: latency,
             samples: 0,
-            updated: now,
+            updated_at: now,
         });
         average.samples = average.samples.saturating_add(1);
 
@@ -36,7 +36,7 @@ impl LatencyAverage {
         // keeps the first sample from dominating the average for several seconds.
         let weight = (1.0 - average.decay(now)).max(1.0 / f64::from(average.samples));
         average.seconds += (latency - average.seconds) * weight;
-        average.updated = average.updated.max(now);
+        average.updated_at = average.updated_at.max(now);
     }
 
     /// Records a failed request's duration if it exceeds the average, so that an endpoint can't
@@ -72,7 +72,7 @@ impl LatencyAverage {
 impl Average {
     /// Returns the decay factor, which falls from 1 toward 0 as the average ages.
     fn decay(&self, now: Instant) -> f64 {
-        let age = now.saturating_duration_since(self.updated);
+        let age = now.saturating_duration_since(self.updated_at);
         (-age.as_secs_f64() / DECAY.as_secs_f64()).exp()
     }
 }

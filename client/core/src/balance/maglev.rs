@@ -32,7 +32,9 @@ const PROBES_PER_SLOT_MAX: u32 = 32;
 /// 2016, section 3.4.
 #[derive(Debug)]
 pub(crate) struct Table {
+    /// Each endpoint's `(id_hash, capacity)`.
     endpoints: Box<[(u64, u32)]>,
+    /// Each slot's owner, as an index into `endpoints`.
     slots: Box<[u16]>,
 }
 
@@ -71,6 +73,7 @@ impl Table {
     /// Returns endpoint indexes in order of preference for a key's `hash`. Indexes may repeat.
     pub(crate) fn preferences(&self, hash: u64) -> impl Iterator<Item = usize> {
         let count = self.slots.len();
+        // Map the hash onto `0..count` with a multiply and shift, which avoids a division.
         let first = ((u128::from(hash) * count as u128) >> 64) as usize;
         (0..count).map(move |offset| {
             let slot = first + offset;
@@ -83,6 +86,8 @@ impl Table {
 /// Builds the table's slots, each holding an index into `endpoints`.
 fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
     const FREE: u16 = u16::MAX;
+    /// Fixed-point scale for the cost of a slot, which is the inverse of the capacity.
+    const COST_SCALE: u64 = 1 << 40;
 
     let wanted = endpoints.len() * SLOTS_PER_ENDPOINT;
     let fitting = SIZES.iter().find(|size| **size as usize >= wanted);
@@ -101,7 +106,7 @@ fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
         .iter()
         .enumerate()
         .map(|(position, (_, capacity))| {
-            let cost = (1 << 40) / u64::from((*capacity).max(1));
+            let cost = COST_SCALE / u64::from((*capacity).max(1));
             Reverse((cost, position, cost))
         })
         .collect();

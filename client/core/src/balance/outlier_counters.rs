@@ -64,7 +64,7 @@ impl OutlierCounters {
 
     /// Returns the endpoint to rotation on probation: until a request succeeds, a single failure
     /// ejects it again.
-    pub(crate) fn half_open(&self) {
+    pub(crate) fn enter_half_open(&self) {
         let limit = self.failure_limit.load(Ordering::Relaxed);
         self.consecutive_failures
             .store(limit.saturating_sub(1), Ordering::Relaxed);
@@ -77,7 +77,7 @@ impl OutlierCounters {
     }
 
     /// Returns `(successes, failures)` for the current interval.
-    pub(crate) fn interval(&self) -> (u32, u32) {
+    pub(crate) fn interval_counts(&self) -> (u32, u32) {
         let successes = self.successes.load(Ordering::Relaxed);
         (successes, self.failures.load(Ordering::Relaxed))
     }

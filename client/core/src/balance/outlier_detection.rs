@@ -55,18 +55,18 @@ pub(crate) struct Host<'a> {
 #[derive(Debug)]
 pub(crate) struct OutlierDetector {
     /// Keyed by instance ID.
-    ejections: BTreeMap<Arc<str>, Ejections>,
+    ejections: BTreeMap<Arc<str>, EjectionHistory>,
     interval_end: Instant,
 }
 
 /// An endpoint's ejection history.
 #[derive(Debug, Default)]
-struct Ejections {
+struct EjectionHistory {
     /// Number of recent ejections. Decremented after each interval in which the endpoint had a
     /// success and wasn't ejected.
     count: u32,
     /// When the current ejection expires.
-    until: Option<Instant>,
+    expires_at: Option<Instant>,
 }
 
 /// The start or end of an ejection.
@@ -106,7 +106,7 @@ impl OutlierDetector {
         let ends = self
             .ejections
             .values()
-            .filter_map(|ejections| ejections.until);
+            .filter_map(|ejections| ejections.expires_at);
         ends.fold(self.interval_end, Instant::min)
     }
 
@@ -177,14 +177,16 @@ impl OutlierDetector {
             });
 
             let ejections = self.ejections.get_mut(host.id);
-            let until = ejections.as_ref().and_then(|ejections| ejections.until);
-            let is_over = until.is_none_or(|until| until <= now) || !host.is_serving;
+            let expires_at = ejections
+                .as_ref()
+                .and_then(|ejections| ejections.expires_at);
+            let is_over = expires_at.is_none_or(|expires_at| expires_at <= now) || !host.is_serving;
             let ends = counters.is_ejected() && (is_over || !policy.enabled);
             if ends {
                 changes.push(EjectionChange::new(host, None));
             }
             if ends || !policy.enabled {
-                counters.half_open();
+                counters.enter_half_open();
             }
 
             // The counters are the source of truth for ejection, and a new connection starts with
@@ -192,7 +194,7 @@ impl OutlierDetector {
             if let Some(ejections) = ejections
                 && !counters.is_ejected()
             {
-                ejections.until = None;
+                ejections.expires_at = None;
             }
         }
 
@@ -203,7 +205,7 @@ impl OutlierDetector {
     /// shortens its next ejection.
     fn start_interval(&mut self, hosts: &[Host<'_>]) {
         for host in hosts {
-            let (successes, _) = host.counters.interval();
+            let (successes, _) = host.counters.interval_counts();
             host.counters.start_interval();
             if let Some(ejections) = self.ejections.get_mut(host.id)
                 && successes > 0
@@ -231,7 +233,7 @@ impl OutlierDetector {
             .min(EJECTION_MAX.max(policy.base_ejection))
             .mul_f64(1.0 + rng.random_range(0.0..=EJECTION_JITTER));
 
-        ejections.until = Some(now + duration);
+        ejections.expires_at = Some(now + duration);
         host.counters.eject();
         duration
     }
@@ -285,7 +287,7 @@ fn ejection_quotas<'a>(
 fn success_rate_outliers<'h, 'a>(hosts: &'h [Host<'a>]) -> Vec<(&'h Host<'a>, EjectionReason)> {
     let mut groups: BTreeMap<&Arc<str>, Vec<(&'h Host<'a>, f64)>> = BTreeMap::new();
     for host in hosts.iter().filter(|host| host.is_serving) {
-        let (successes, failures) = host.counters.interval();
+        let (successes, failures) = host.counters.interval_counts();
         let requests = successes.saturating_add(failures);
         if requests >= RATE_REQUESTS_MIN {
             let rate = f64::from(successes) / f64::from(requests);

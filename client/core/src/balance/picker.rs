@@ -166,7 +166,7 @@ impl<T> Picker<T> {
     pub fn for_request(&self, request: Option<&request::Parts>) -> (&Self, Option<&str>) {
         if !self.rule_groups.is_empty()
             && let Some(request) = request
-            && let Some((picker, rule)) = self.by_rule(request)
+            && let Some((picker, rule)) = self.match_rule(request)
         {
             return (picker, Some(rule));
         }
@@ -175,7 +175,7 @@ impl<T> Picker<T> {
 
     /// Returns the group that a rule currently routes `request` to, if any.
     pub fn rule_group(&self, request: &request::Parts) -> Option<Arc<str>> {
-        self.by_rule(request)?;
+        self.match_rule(request)?;
         Some(Arc::clone(&self.source.view.rules.find(request)?.group))
     }
 
@@ -183,7 +183,7 @@ impl<T> Picker<T> {
     ///
     /// Returns `None` if the request should be routed by weight, either because no rule matches or
     /// because the rule's group is unavailable and the rule allows fallback.
-    fn by_rule(&self, request: &request::Parts) -> Option<(&Self, &str)> {
+    fn match_rule(&self, request: &request::Parts) -> Option<(&Self, &str)> {
         let rule = self.source.view.rules.find(request)?;
         let picker = self.rule_picker(&rule.group)?;
         let falls_back = rule.fallback && picker.fallback.level == FallbackLevel::Nothing;
@@ -213,7 +213,7 @@ impl<T> Picker<T> {
         if let Some(unreachable) = &self.unreachable
             && let (_, None) = self.for_request(request)
         {
-            unreachable.count(affinity.bucket(), now());
+            unreachable.record_request(affinity.bucket(), now());
         }
     }
 

@@ -11,6 +11,7 @@ use crate::balance::weighted_round_robin::WeightedRoundRobin;
 pub(crate) struct PickerState {
     /// Splits traffic across groups.
     pub(crate) groups: Option<Arc<WeightedRoundRobin>>,
+    /// The state for balancing within each group, keyed by group name.
     pub(crate) endpoints: BTreeMap<Arc<str>, EndpointGroupState>,
 }
 

@@ -130,7 +130,7 @@ proptest! {
         for _ in 0..20_000 {
             if let Some(endpoint) = pick(&picker, 0, &mut rng) {
                 *requests.entry(endpoint.number).or_default() += 1;
-                endpoint.stats.request_started();
+                endpoint.stats.record_request_start();
             }
         }
         prop_assert!(!is_enough || requests.keys().all(|number| preferred.contains(number)));

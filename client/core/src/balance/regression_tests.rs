@@ -62,7 +62,7 @@ fn new_endpoint_does_not_get_all_calls() {
             for old in &group.candidates[..endpoints - 1] {
                 let latency = Duration::from_millis(20);
                 old.stats.latency().record(Instant::now(), latency);
-                old.stats.request_started();
+                old.stats.record_request_start();
             }
             let picker = Picker::new(vec![group], &config(balancing), &mut state, &mut rng);
             let requests = (0..endpoints * 10)
@@ -82,13 +82,13 @@ fn new_endpoint_does_not_get_all_calls() {
 
 #[test]
 fn endpoint_is_not_retained_if_a_new_cluster_reports_that_its_address_was_reused() {
-    for (address_reuse, expected) in [(0, 10), (2, 5)] {
+    for (address_reuse_revision, expected) in [(0, 10), (2, 5)] {
         let now = Instant::now();
         let mut endpoints = endpoint_set("", now);
         endpoints.apply_view(view(1_000, 10_000), Some(1), now, FakeConnection::connected);
         let mut next = Arc::unwrap_or_clone(view(3, 10_000));
         next.groups[0].instances.clear();
-        next.address_reuse = address_reuse;
+        next.address_reuse_revision = address_reuse_revision;
         endpoints.apply_view(Arc::new(next), Some(2), now, FakeConnection::connected);
         assert_eq!(endpoints.endpoints().count(), expected);
     }

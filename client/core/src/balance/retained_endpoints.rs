@@ -31,19 +31,19 @@ pub(crate) struct RetainedEndpoints(BTreeMap<Arc<str>, Retained>);
 struct Retained {
     group: Arc<str>,
     instance: Instance,
-    until: Instant,
+    expires_at: Instant,
 }
 
 impl RetainedEndpoints {
     /// Updates the set when `next` replaces `current`, returning the number of newly retained
     /// endpoints.
     ///
-    /// `reused` indicates that the registry has reported address reuse since `current`.
+    /// `has_address_reuse` indicates that the registry has reported address reuse since `current`.
     pub(crate) fn apply_view(
         &mut self,
         current: &View,
         next: &View,
-        reused: bool,
+        has_address_reuse: bool,
         is_healthy: impl Fn(&Instance) -> bool,
         now: Instant,
     ) -> usize {
@@ -71,7 +71,7 @@ impl RetainedEndpoints {
                         status: InstanceStatus::Retained,
                         ..instance.clone()
                     },
-                    until: now + RETENTION,
+                    expires_at: now + RETENTION,
                 };
                 self.0.insert(Arc::clone(&instance.id), retained);
             }
@@ -88,7 +88,7 @@ impl RetainedEndpoints {
         if !next.groups.is_empty() {
             self.0.retain(|_, retained| is_in_use(&retained.group));
         }
-        if reused {
+        if has_address_reuse {
             self.0.clear();
         }
 
@@ -104,13 +104,13 @@ impl RetainedEndpoints {
     pub(crate) fn release(&mut self, is_healthy: impl Fn(&Instance) -> bool, now: Instant) -> bool {
         let before = self.0.len();
         self.0
-            .retain(|_, retained| now < retained.until && is_healthy(&retained.instance));
+            .retain(|_, retained| now < retained.expires_at && is_healthy(&retained.instance));
         self.0.len() < before
     }
 
     /// Returns when the next retained endpoint expires.
     pub(crate) fn next_release(&self) -> Option<Instant> {
-        self.0.values().map(|retained| retained.until).min()
+        self.0.values().map(|retained| retained.expires_at).min()
     }
 
     /// Returns the view with the retained endpoints added.
@@ -216,7 +216,7 @@ mod tests {
     fn later_views_end_the_retention() {
         let now = Instant::now();
         let (current, next) = (view(1, Active, &[(1, Ready)]), view(2, Active, &[]));
-        for (last, reused) in [
+        for (last, has_address_reuse) in [
             (view(3, Active, &[(1, Draining)]), false),
             (view(3, Retiring, &[]), false),
             (view(3, Active, &[]), true),
@@ -224,7 +224,7 @@ mod tests {
             let mut endpoints = RetainedEndpoints::default();
             endpoints.apply_view(&current, &next, false, |_| true, now);
             assert_eq!(retained(&endpoints.add_to(&next)), ["i1"]);
-            endpoints.apply_view(&next, &last, reused, |_| true, now);
+            endpoints.apply_view(&next, &last, has_address_reuse, |_| true, now);
             assert!(retained(&endpoints.add_to(&last)).is_empty());
         }
     }

@@ -16,12 +16,12 @@ pub(crate) const STEPS: u32 = 10;
 pub(crate) struct SlowStart {
     duration: Duration,
     /// Keyed by instance ID.
-    starting: BTreeMap<Arc<str>, Ramp>,
+    ramps: BTreeMap<Arc<str>, Ramp>,
 }
 
 #[derive(Debug)]
 struct Ramp {
-    at: Instant,
+    started_at: Instant,
     /// The current step, in `1..STEPS`.
     step: u32,
 }
@@ -33,7 +33,7 @@ impl SlowStart {
     pub(crate) fn apply_view(&mut self, current: &View, next: &View, now: Instant) {
         self.duration = next.policy.slow_start;
         if self.duration.is_zero() || current.groups.is_empty() {
-            self.starting.clear();
+            self.ramps.clear();
             return;
         }
 
@@ -43,13 +43,16 @@ impl SlowStart {
             .map(|instance| (&*instance.id, &*instance.address))
             .collect();
 
-        let mut previous = std::mem::take(&mut self.starting);
+        let mut previous = std::mem::take(&mut self.ramps);
         for instance in next.instances() {
             let is_new = instance.status == InstanceStatus::Ready
                 && !known.contains(&(&*instance.id, &*instance.address));
-            let start = is_new.then_some(Ramp { at: now, step: 1 });
-            if let Some(start) = start.or_else(|| previous.remove(&instance.id)) {
-                self.starting.insert(Arc::clone(&instance.id), start);
+            let ramp = is_new.then_some(Ramp {
+                started_at: now,
+                step: 1,
+            });
+            if let Some(ramp) = ramp.or_else(|| previous.remove(&instance.id)) {
+                self.ramps.insert(Arc::clone(&instance.id), ramp);
             }
         }
     }
@@ -57,33 +60,33 @@ impl SlowStart {
     /// Advances every ramp to `now`, returning `true` if any step changed.
     pub(crate) fn advance(&mut self, now: Instant) -> bool {
         let mut has_changed = false;
-        self.starting.retain(|_, start| {
-            while start.step < STEPS && start.next_step(self.duration) <= now {
-                start.step += 1;
+        self.ramps.retain(|_, ramp| {
+            while ramp.step < STEPS && ramp.next_step(self.duration) <= now {
+                ramp.step += 1;
                 has_changed = true;
             }
-            start.step < STEPS
+            ramp.step < STEPS
         });
         has_changed
     }
 
     /// Returns when the next step is due.
     pub(crate) fn next_step(&self) -> Option<Instant> {
-        self.starting
+        self.ramps
             .values()
-            .map(|start| start.next_step(self.duration))
+            .map(|ramp| ramp.next_step(self.duration))
             .min()
     }
 
     /// Returns an instance's current step, from 1 to [`STEPS`] (full traffic).
     pub(crate) fn step(&self, id: &str) -> u32 {
-        self.starting.get(id).map_or(STEPS, |start| start.step)
+        self.ramps.get(id).map_or(STEPS, |ramp| ramp.step)
     }
 }
 
 impl Ramp {
     fn next_step(&self, duration: Duration) -> Instant {
-        self.at + duration * self.step / STEPS
+        self.started_at + duration * self.step / STEPS
     }
 }
 

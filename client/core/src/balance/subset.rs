@@ -53,16 +53,16 @@ impl SubsetSelector {
         ranked.sort_by_cached_key(|position| (Reverse(hash(endpoints[*position].0)), *position));
 
         let mut selected = vec![false; endpoints.len()];
-        let mut free = size;
+        let mut free_slots = size;
         let mut not_ready = Vec::new();
         for position in ranked {
-            if free == 0 {
+            if free_slots == 0 {
                 break;
             }
             match endpoints[position].1 {
                 Health::Alive => {
                     selected[position] = true;
-                    free -= 1;
+                    free_slots -= 1;
                 }
                 Health::NotConnected => selected[position] = true,
                 Health::LastResort | Health::NotServing => not_ready.push(position),
@@ -72,8 +72,8 @@ impl SubsetSelector {
         // When connections are scarce, prefer last-resort endpoints to ones that can't serve at
         // all. The stable sort preserves rank order within each kind.
         not_ready.sort_by_key(|position| endpoints[*position].1 == Health::NotServing);
-        not_ready.truncate(free.saturating_add(*spare));
-        *spare -= not_ready.len().saturating_sub(free);
+        not_ready.truncate(free_slots.saturating_add(*spare));
+        *spare -= not_ready.len().saturating_sub(free_slots);
         for position in not_ready {
             selected[position] = true;
         }

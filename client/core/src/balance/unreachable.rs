@@ -23,7 +23,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub(crate) struct UnreachableGroups {
     /// When each group became unreachable.
-    since: BTreeMap<Arc<str>, Instant>,
+    unreachable_since: BTreeMap<Arc<str>, Instant>,
     round_robin: Option<Arc<WeightedRoundRobin>>,
 }
 
@@ -54,7 +54,8 @@ impl UnreachableGroups {
         now: Instant,
         rng: &mut impl Rng,
     ) -> Option<UnreachableCounter> {
-        self.since.retain(|group, _| unreachable.contains(group));
+        self.unreachable_since
+            .retain(|group, _| unreachable.contains(group));
         if unreachable.is_empty() {
             return None;
         }
@@ -66,10 +67,13 @@ impl UnreachableGroups {
             turns.push((xxh3_64(group.as_bytes()), *weight));
             buckets.push((*weight, Some(groups.len())));
             groups.push(unreachable.contains(group).then(|| {
-                let since = self.since.entry(Arc::clone(group)).or_insert(now);
+                let unreachable_since = self
+                    .unreachable_since
+                    .entry(Arc::clone(group))
+                    .or_insert(now);
                 UnreachableGroup {
                     load: loads.group(group),
-                    grace_until: *since + GRACE_PERIOD,
+                    grace_until: *unreachable_since + GRACE_PERIOD,
                 }
             }));
         }
@@ -89,7 +93,7 @@ impl UnreachableGroups {
 
 impl UnreachableCounter {
     /// Counts a new request if it would have gone to an unreachable group.
-    pub(crate) fn count(&self, bucket: Option<Bucket>, now: Instant) {
+    pub(crate) fn record_request(&self, bucket: Option<Bucket>, now: Instant) {
         let group = match bucket {
             Some(bucket) => self.buckets.group_for_bucket(bucket),
             None => self.round_robin.next(),
@@ -97,7 +101,7 @@ impl UnreachableCounter {
         if let Some(Some(group)) = group.and_then(|group| self.groups.get(group))
             && group.grace_until <= now
         {
-            group.load.request_unreachable();
+            group.load.record_unreachable();
         }
     }
 }
@@ -114,7 +118,7 @@ mod tests {
         let mut groups = UnreachableGroups::default();
         let mut counted = |unreachable: &[Arc<str>], now| -> u64 {
             if let Some(counter) = groups.update(unreachable, &weights, &loads, now, &mut rng()) {
-                (0..100).for_each(|_| counter.count(None, now));
+                (0..100).for_each(|_| counter.record_request(None, now));
             }
             let reports = loads.report(now, false).into_iter();
             let v2_report = reports.filter(|report| &*report.group == "v2");

@@ -31,12 +31,12 @@ impl ZoneSplit {
         let total: u64 = capacities.values().sum();
         let capacity = capacities.get(local_zone).copied().unwrap_or(0);
         let zones = capacities.len() + usize::from(!capacities.contains_key(local_zone));
-        let fair = 1.0 / zones as f64;
+        let fair_share = 1.0 / zones as f64;
         let fraction = |capacity: u64| capacity as f64 / total.max(1) as f64;
 
         let others = capacities.iter().filter(|(zone, _)| ***zone != *local_zone);
         let spillover = others.filter_map(|(zone, capacity)| {
-            let spare = fraction(*capacity) - fair;
+            let spare = fraction(*capacity) - fair_share;
             (spare > f64::EPSILON).then(|| (Arc::clone(zone), spare / *capacity as f64))
         });
         let spillover: BTreeMap<_, _> = spillover.collect();
@@ -46,7 +46,7 @@ impl ZoneSplit {
         let local = if has_fair_share {
             1.0
         } else {
-            (fraction(capacity) / fair).min(1.0)
+            (fraction(capacity) / fair_share).min(1.0)
         };
         Self { local, spillover }
     }

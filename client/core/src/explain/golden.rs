@@ -127,7 +127,7 @@ fn explanation() -> Explanation {
             .unwrap();
         let connection = FakeConnection::new(address, known.state);
         let stats = connection.stats();
-        (0..known.in_flight).for_each(|_| stats.request_started());
+        (0..known.in_flight).for_each(|_| stats.record_request_start());
         if !known.has_free_stream {
             stats.set_free_streams(0);
         }

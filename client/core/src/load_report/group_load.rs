@@ -36,8 +36,8 @@ pub(crate) struct GroupLoad {
 struct State {
     /// A streaming request stays in flight until its response body completes.
     in_flight: u32,
-    last_request: Option<Instant>,
-    waits: HangDetector,
+    last_request_at: Option<Instant>,
+    hang_detector: HangDetector,
     /// Whether anything changed since the last report.
     has_changed: bool,
     counts: Counts,
@@ -49,9 +49,12 @@ struct State {
 pub(crate) struct Counts {
     pub(crate) requests: u64,
     pub(crate) errors: Errors,
+    /// Requests that would have gone to this group had it been reachable.
     pub(crate) unreachable: u64,
+    /// Retries and hedges of requests whose first attempt went to another group.
     pub(crate) fallback_requests: u64,
     pub(crate) fallback_errors: u64,
+    /// Failed attempts that were retried or hedged.
     pub(crate) retried: u64,
     pub(crate) latency_total: Duration,
     pub(crate) latencies: Latencies,
@@ -137,8 +140,8 @@ impl GroupLoad {
         }
     }
 
-    /// Records the start of a request. Must be paired with [`GroupLoad::request_ended`].
-    pub(crate) fn request_started(
+    /// Records the start of a request. Must be paired with [`GroupLoad::record_request_end`].
+    pub(crate) fn record_request_start(
         &self,
         instance: &Arc<str>,
         request: Option<&request::Parts>,
@@ -148,14 +151,14 @@ impl GroupLoad {
     ) -> InFlightRequest {
         let mut state = self.state();
         state.in_flight += 1;
-        state.last_request = Some(started);
+        state.last_request_at = Some(started);
         state.has_changed = true;
 
         let bucket_set = bucket.map(|bucket| (bucket.number() % u16::from(BUCKET_SETS)) as u8);
-        let key = state.methods.open(request, bucket_set);
+        let key = state.methods.acquire_key(request, bucket_set);
         let phase = if follows_weights {
             let instance = Arc::clone(instance);
-            Phase::Waiting(state.waits.insert(Waiting {
+            Phase::Waiting(state.hang_detector.insert(Waiting {
                 started,
                 instance,
                 key,
@@ -180,12 +183,14 @@ impl GroupLoad {
 
     pub(crate) fn track_upload(&self, request: &mut InFlightRequest, upload: Arc<Upload>) {
         if let Phase::Waiting(key) = request.phase {
-            self.state().waits.track_upload(key, Arc::clone(&upload));
+            self.state()
+                .hang_detector
+                .track_upload(key, Arc::clone(&upload));
         }
         request.upload = Some(upload);
     }
 
-    pub(crate) fn response_started(
+    pub(crate) fn record_response_start(
         &self,
         instance: &str,
         request: &mut InFlightRequest,
@@ -193,9 +198,9 @@ impl GroupLoad {
     ) {
         request.latency = Some(now.saturating_duration_since(request.started));
         if let Phase::Waiting(key) = request.phase {
-            let waits = &mut self.state().waits;
-            waits.record_response(instance, request.started, now);
-            request.phase = if waits.remove(key) {
+            let hang_detector = &mut self.state().hang_detector;
+            hang_detector.record_response(instance, request.started, now);
+            request.phase = if hang_detector.remove(key) {
                 Phase::Responded
             } else {
                 Phase::Counted
@@ -221,7 +226,7 @@ impl GroupLoad {
         }
     }
 
-    pub(crate) fn request_ended(
+    pub(crate) fn record_request_end(
         &self,
         instance: &Arc<str>,
         request: &InFlightRequest,
@@ -237,7 +242,7 @@ impl GroupLoad {
         state.in_flight = state.in_flight.saturating_sub(1);
         state.has_changed = true;
         if outcome != Outcome::NotSent {
-            state.last_request = Some(now);
+            state.last_request_at = Some(now);
         }
 
         if let Some(status) = state.end(instance, request, outcome, now) {
@@ -253,13 +258,13 @@ impl GroupLoad {
             state.counts.retried +=
                 u64::from(request.is_retried && class == requests::Outcome::Failure);
 
-            let count = state.methods.count(request.key, status);
+            let count = state.methods.record(request.key, status);
             count.latency_micros += latency.as_micros() as u64;
             count.body_micros += duration.saturating_sub(latency).as_micros() as u64;
             count.response_bytes += request.response_bytes;
         }
 
-        state.methods.close(request.key);
+        state.methods.release_key(request.key);
     }
 
     /// Compares a sampled response with the control's responses.
@@ -296,7 +301,7 @@ impl GroupLoad {
     }
 
     /// Records a retry of an attempt that was already counted as a failure.
-    pub(crate) fn request_retried(&self) {
+    pub(crate) fn record_retry(&self) {
         let mut state = self.state();
         state.counts.retried += 1;
         state.has_changed = true;
@@ -305,13 +310,13 @@ impl GroupLoad {
     /// Records a rule-routed request that none of this group's instances accepted.
     pub(super) fn record_no_instance(&self) {
         let mut state = self.state();
-        let key = state.methods.open(None, None);
-        state.count_failure(None, key, Status::NO_INSTANCE);
-        state.methods.close(key);
+        let key = state.methods.acquire_key(None, None);
+        state.record_failure(None, key, Status::NO_INSTANCE);
+        state.methods.release_key(key);
     }
 
     /// Records a request that would have gone to this group had it been reachable.
-    pub(crate) fn request_unreachable(&self) {
+    pub(crate) fn record_unreachable(&self) {
         let mut state = self.state();
         state.counts.unreachable += 1;
         state.has_changed = true;
@@ -326,31 +331,31 @@ impl GroupLoad {
     }
 
     pub(super) fn baseline(&self) -> Option<Baseline> {
-        self.state().waits.baseline()
+        self.state().hang_detector.baseline()
     }
 
     /// Counts hung requests as failures, given the service-wide response time `baseline`.
-    pub(super) fn count_hanging(&self, baseline: Option<Baseline>, now: Instant) {
+    pub(super) fn record_hung_requests(&self, baseline: Option<Baseline>, now: Instant) {
         let mut state = self.state();
-        for request in state.waits.take_hanging(baseline, now) {
-            state.count_failure(Some(&request.instance), request.key, Status::TIMEOUT);
+        for request in state.hang_detector.take_hung(baseline, now) {
+            state.record_failure(Some(&request.instance), request.key, Status::TIMEOUT);
         }
-        state.waits.rotate_window(now);
+        state.hang_detector.rotate_window(now);
     }
 
     /// Drains the counters into a report.
     ///
     /// `in_flight` is left at 0 for `Loads` to fill in, because it combines weighted and
     /// rule-routed requests, which are tracked separately.
-    pub(super) fn report(&self, group: &Arc<str>, by_rule: bool, now: Instant) -> GroupReport {
+    pub(super) fn take_report(&self, group: &Arc<str>, by_rule: bool, now: Instant) -> GroupReport {
         let mut state = self.state();
         state.has_changed = false;
-        let last_request = state.last_request;
+        let last_request_at = state.last_request_at;
         GroupReport {
             group: Arc::clone(group),
             counts: std::mem::take(&mut state.counts),
-            methods: state.methods.report(),
-            last_request_age: last_request.map(|last| now.saturating_duration_since(last)),
+            methods: state.methods.take_report(),
+            last_request_age: last_request_at.map(|last| now.saturating_duration_since(last)),
             by_rule,
             in_flight: 0,
         }
@@ -364,10 +369,10 @@ impl GroupLoad {
 // === impl State ===
 
 impl State {
-    fn count_failure(&mut self, instance: Option<&Arc<str>>, key: Key, status: Status) {
+    fn record_failure(&mut self, instance: Option<&Arc<str>>, key: Key, status: Status) {
         self.counts
             .add(instance, requests::Outcome::Failure, Duration::ZERO);
-        self.methods.count(key, status);
+        self.methods.record(key, status);
         self.has_changed = true;
     }
 
@@ -385,10 +390,11 @@ impl State {
         match request.phase {
             Phase::Waiting(key) => {
                 if outcome.is_healthy_response() {
-                    self.waits.record_response(instance, request.started, now);
+                    self.hang_detector
+                        .record_response(instance, request.started, now);
                 }
                 // A hung request was already counted as a failure.
-                if !self.waits.remove(key) {
+                if !self.hang_detector.remove(key) {
                     return None;
                 }
             }
@@ -407,7 +413,7 @@ impl State {
         match request.final_status(outcome) {
             None if outcome == Outcome::NotSent => None,
             None if self
-                .waits
+                .hang_detector
                 .record_cancellation(instance, request.started, now) =>
             {
                 Some(Status::TIMEOUT)
@@ -437,7 +443,7 @@ impl InFlightRequest {
     }
 
     /// Replaces a bad outcome with [`Outcome::UploadFailed`] if the request body caused it.
-    pub(crate) fn attribute(&self, outcome: Outcome, now: Instant) -> Outcome {
+    pub(crate) fn attribute_outcome(&self, outcome: Outcome, now: Instant) -> Outcome {
         let Some(upload) = &self.upload else {
             return outcome;
         };
@@ -533,7 +539,7 @@ impl Counts {
             requests::Outcome::Canceled => return,
             requests::Outcome::Success => {
                 self.latency_total += latency;
-                self.latencies.count(latency);
+                self.latencies.record(latency);
             }
             _ => self.errors.add(outcome),
         }

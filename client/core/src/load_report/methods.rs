@@ -21,7 +21,7 @@ const HALF_LIFE_REPORTS: u32 = 600;
 pub(super) struct Methods {
     keys: BTreeMap<Box<str>, usize>,
     methods: Slab<Method>,
-    reports: u32,
+    reports_since_decay: u32,
     /// Scratch buffer for HTTP method names, which avoids an allocation per request.
     name: String,
 }
@@ -31,7 +31,7 @@ struct Method {
     name: Box<str>,
     counts: Vec<RequestCount>,
     /// Number of in-flight requests that hold this method's key.
-    open: u32,
+    in_flight: u32,
     /// Decaying request count, used to choose which methods to keep after a report.
     score: u64,
 }
@@ -44,8 +44,12 @@ pub(super) struct Key {
 }
 
 impl Methods {
-    /// Returns a request's key, which stays valid until [`Methods::close`].
-    pub(super) fn open(&mut self, request: Option<&request::Parts>, bucket_set: Option<u8>) -> Key {
+    /// Returns a request's key, which stays valid until [`Methods::release_key`].
+    pub(super) fn acquire_key(
+        &mut self,
+        request: Option<&request::Parts>,
+        bucket_set: Option<u8>,
+    ) -> Key {
         let name = match request {
             None => method::OTHER,
             Some(request) if is_grpc(request) => request.uri.path(),
@@ -69,7 +73,7 @@ impl Methods {
                 .or_insert_with(|| self.methods.insert(new()))
         });
 
-        self.methods[method].open += 1;
+        self.methods[method].in_flight += 1;
         Key { method, bucket_set }
     }
 
@@ -77,12 +81,12 @@ impl Methods {
         &self.methods[key.method].name
     }
 
-    pub(super) fn close(&mut self, key: Key) {
-        self.methods[key.method].open -= 1;
+    pub(super) fn release_key(&mut self, key: Key) {
+        self.methods[key.method].in_flight -= 1;
     }
 
-    /// Counts a request, and returns its row so that latency and byte totals can be added.
-    pub(super) fn count(&mut self, key: Key, status: Status) -> &mut RequestCount {
+    /// Records a request, and returns its row so that latency and byte totals can be added.
+    pub(super) fn record(&mut self, key: Key, status: Status) -> &mut RequestCount {
         let Method { counts, score, .. } = &mut self.methods[key.method];
         // Methods that the server doesn't recognize earn no score, so random paths can't displace
         // real methods.
@@ -107,15 +111,15 @@ impl Methods {
     }
 
     /// Drains the counts accumulated since the last report.
-    pub(super) fn report(&mut self) -> Vec<MethodRequests> {
-        self.reports = (self.reports + 1) % HALF_LIFE_REPORTS;
+    pub(super) fn take_report(&mut self) -> Vec<MethodRequests> {
+        self.reports_since_decay = (self.reports_since_decay + 1) % HALF_LIFE_REPORTS;
         let mut ranked: Vec<_> = std::mem::take(&mut self.keys).into_iter().collect();
         ranked.sort_by_key(|(_, key)| Reverse(self.methods[*key].score));
 
         let mut report = Vec::new();
         for (rank, (name, key)) in ranked.into_iter().enumerate() {
             let method = &mut self.methods[key];
-            if self.reports == 0 {
+            if self.reports_since_decay == 0 {
                 method.score /= 2;
             }
 
@@ -128,7 +132,7 @@ impl Methods {
             }
 
             // Never evict a method with in-flight requests, because they still hold its key.
-            if rank < METHODS_MAX / 2 || method.open > 0 {
+            if rank < METHODS_MAX / 2 || method.in_flight > 0 {
                 self.keys.insert(name, key);
             } else {
                 self.methods.remove(key);
@@ -154,15 +158,15 @@ mod tests {
         let mut methods = Methods::default();
         let call = |methods: &mut Methods, path: &str| {
             let (request, ()) = http::Request::get(path).body(()).unwrap().into_parts();
-            let key = methods.open(Some(&request), None);
-            methods.count(key, Status::OK);
-            methods.close(key);
+            let key = methods.acquire_key(Some(&request), None);
+            methods.record(key, Status::OK);
+            methods.release_key(key);
         };
         call(&mut methods, "/users/7");
         for second in 0..100 {
             (0..100).for_each(|path| call(&mut methods, &format!("/a{second}/b{path}")));
             call(&mut methods, "/users/8");
-            let report = methods.report();
+            let report = methods.take_report();
             assert!(report.len() <= METHODS_MAX + 1);
             assert!(
                 report

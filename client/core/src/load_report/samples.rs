@@ -70,7 +70,7 @@ impl Sampling {
         let is_canary = *rollout.canary == *group;
         let is_wanted = rollout
             .sampler
-            .wants((method, status), is_canary, now, random);
+            .should_sample((method, status), is_canary, now, random);
         is_wanted.then(|| Sample {
             method: method.to_owned(),
             reader: Reader::new(&head.headers, rollout.reads_bodies),

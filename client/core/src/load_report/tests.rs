@@ -37,13 +37,13 @@ impl Caller {
     fn start(&self, group: &str) -> InFlightRequest {
         let group = group.into();
         let load = self.loads.group(&group);
-        load.request_started(&group, None, None, true, self.now)
+        load.record_request_start(&group, None, None, true, self.now)
     }
 
     fn end(&self, group: &str, call: &InFlightRequest, outcome: Outcome) {
         let group = group.into();
         let load = self.loads.group(&group);
-        load.request_ended(&group, call, outcome, self.now);
+        load.record_request_end(&group, call, outcome, self.now);
     }
 
     fn call(&mut self, group: &str, wait: Duration, outcome: Outcome) {
@@ -153,7 +153,7 @@ fn long_stream_that_the_caller_drops_is_a_success() {
     let mut caller = Caller::with_baseline(ms(5));
     let mut call = caller.start("v2");
     let v2 = caller.loads.group(&"v2".into());
-    v2.response_started("v2", &mut call, caller.now);
+    v2.record_response_start("v2", &mut call, caller.now);
     caller.now += ms(3_600_000);
     assert_eq!(caller.report("v2"), (0, 0));
     caller.end("v2", &call, Outcome::Canceled);
@@ -184,7 +184,7 @@ fn early_hedges_only_count_against_an_unresponsive_instance() {
 #[test]
 fn request_that_finds_no_instance_is_reported_once() {
     let (loads, now) = (Loads::new(&"catalog".into()), Instant::now());
-    loads.wait(true, None).found();
+    loads.wait(true, None).disarm();
     drop(loads.wait(false, None));
     assert!(loads.report(now, false).is_empty());
     drop(loads.wait(true, None));
@@ -199,7 +199,7 @@ fn request_that_finds_no_instance_is_reported_once() {
 #[test]
 fn group_without_endpoints_is_forgotten_after_its_last_report() {
     let (loads, now) = (Loads::new(&"catalog".into()), Instant::now());
-    loads.group(&"v1".into()).request_unreachable();
+    loads.group(&"v1".into()).record_unreachable();
     assert_eq!(loads.report(now, true).len(), 1);
     assert!(loads.report(now, true).is_empty());
 }
@@ -216,12 +216,12 @@ fn error_on_an_accepted_stream_counts_even_if_its_request_body_is_idle() {
         let later = caller.now + ms(3_000);
 
         // Without response headers, the server may have given up waiting for the body.
-        assert_eq!(call.attribute(error, later), Outcome::UploadFailed);
+        assert_eq!(call.attribute_outcome(error, later), Outcome::UploadFailed);
 
-        group.response_started("v2", &mut call, caller.now + ms(5));
-        assert_eq!(call.attribute(error, later), error);
+        group.record_response_start("v2", &mut call, caller.now + ms(5));
+        assert_eq!(call.attribute_outcome(error, later), error);
 
         upload.fail();
-        assert_eq!(call.attribute(error, later), Outcome::UploadFailed);
+        assert_eq!(call.attribute_outcome(error, later), Outcome::UploadFailed);
     }
 }

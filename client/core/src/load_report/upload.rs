@@ -6,7 +6,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// No server gives up on a body this quickly, so an earlier error has some other cause.
+/// The shortest body read timeout that we expect a server to use. An error after a shorter stall
+/// isn't blamed on the upload.
 const SERVER_READ_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// The progress of a streamed request body.
@@ -16,7 +17,7 @@ pub struct Upload(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     /// Total time spent stalled, excluding the current stall.
-    stalled: Duration,
+    stall_time: Duration,
     stalled_since: Option<Instant>,
     has_failed: bool,
 }
@@ -30,7 +31,7 @@ impl Upload {
     /// Records that the body produced data or completed.
     pub fn resume(&self, now: Instant) {
         let mut state = self.state();
-        state.stalled = state.total_stall(now);
+        state.stall_time = state.total_stall(now);
         state.stalled_since = None;
     }
 
@@ -75,7 +76,7 @@ impl Upload {
 
 impl State {
     fn total_stall(&self, now: Instant) -> Duration {
-        self.stalled + now.saturating_duration_since(self.stalled_since.unwrap_or(now))
+        self.stall_time + now.saturating_duration_since(self.stalled_since.unwrap_or(now))
     }
 }
 

@@ -25,14 +25,14 @@ const UNRESPONSIVE_MIN: Duration = Duration::from_millis(100);
 
 /// Cap on how much a suspected long poll can raise the baseline. Also serves as the baseline until
 /// the service's first response.
-const LONG_POLL: Duration = Duration::from_secs(30);
+const LONG_POLL_MAX: Duration = Duration::from_secs(30);
 
-/// Responses that a group needs before it can lower the long-poll estimate. With fewer, it may
-/// simply not have received a long poll yet.
+/// Minimum number of responses before a group can lower the service's long-poll estimate. A group
+/// with fewer responses may simply not have received a long poll yet.
 const RESPONSES_MIN: u64 = 100;
 
 /// Window length. The baseline covers the current and previous windows.
-const PERIOD: Duration = Duration::from_secs(5 * 60);
+const WINDOW: Duration = Duration::from_secs(5 * 60);
 
 /// Tracks a group's response times and the requests still waiting for a response.
 #[derive(Debug, Default)]
@@ -41,8 +41,8 @@ pub(super) struct HangDetector {
     waiting: Slab<Option<Waiting>>,
     current: ResponseTimes,
     previous: ResponseTimes,
-    period_start: Option<Instant>,
-    last_response: Option<Instant>,
+    window_start: Option<Instant>,
+    last_response_at: Option<Instant>,
     /// For each instance, the start time of the first request canceled since its last response.
     unresponsive_since: BTreeMap<Arc<str>, Instant>,
     /// The service-wide baseline as of the last report.
@@ -60,7 +60,7 @@ pub(super) struct Waiting {
 
 #[derive(Debug, Default)]
 struct ResponseTimes {
-    waits: Latencies,
+    latencies: Latencies,
     longest: Duration,
 }
 
@@ -78,15 +78,18 @@ pub(super) struct Baseline {
 impl Baseline {
     /// Combines the baselines of a service's groups. Returns `None` if there are none.
     pub(super) fn from_groups(groups: &[Baseline]) -> Option<Baseline> {
-        let main = *groups.iter().max_by_key(|group| group.responses)?;
+        let busiest = *groups.iter().max_by_key(|group| group.responses)?;
 
         // Late in a rollout the canary has the most responses, and its hung requests would pass for
         // long polls. Real long polls appear in every group, so take the minimum across groups.
         let others = groups
             .iter()
             .filter(|group| group.responses >= RESPONSES_MIN);
-        let long_poll = others.fold(main.long_poll, |least, group| least.min(group.long_poll));
-        Some(Baseline { long_poll, ..main })
+        let long_poll = others.fold(busiest.long_poll, |least, group| least.min(group.long_poll));
+        Some(Baseline {
+            long_poll,
+            ..busiest
+        })
     }
 }
 
@@ -102,7 +105,7 @@ impl HangDetector {
         }
     }
 
-    /// Stops tracking a request. Returns `false` if [`HangDetector::take_hanging`] already returned
+    /// Stops tracking a request. Returns `false` if [`HangDetector::take_hung`] already returned
     /// it.
     pub(super) fn remove(&mut self, key: usize) -> bool {
         self.waiting.try_remove(key).flatten().is_some()
@@ -111,9 +114,9 @@ impl HangDetector {
     /// Adds a healthy response to the baseline.
     pub(super) fn record_response(&mut self, instance: &str, started: Instant, now: Instant) {
         let wait = now.saturating_duration_since(started);
-        self.current.waits.count(wait);
+        self.current.latencies.record(wait);
         self.current.longest = self.current.longest.max(wait);
-        self.last_response = Some(now);
+        self.last_response_at = Some(now);
         self.unresponsive_since.remove(instance);
     }
 
@@ -146,9 +149,9 @@ impl HangDetector {
 
     /// Returns this group's baseline, or `None` if it has no recent responses.
     pub(super) fn baseline(&self) -> Option<Baseline> {
-        let mut waits = self.current.waits;
-        waits.add(&self.previous.waits);
-        let median = waits.quantile(0.5)?;
+        let mut latencies = self.current.latencies;
+        latencies.merge(&self.previous.latencies);
+        let median = latencies.quantile(0.5)?;
 
         // If the group kept responding while its oldest request waited, that request may be a long
         // poll. Treat its wait up to the latest response as normal.
@@ -158,16 +161,16 @@ impl HangDetector {
             .flat_map(|(_, request)| request)
             .map(|request| request.started)
             .min();
-        let long_poll = match (self.last_response, oldest) {
+        let long_poll = match (self.last_response_at, oldest) {
             (Some(response_at), Some(oldest)) => response_at.saturating_duration_since(oldest),
             _ => Duration::ZERO,
         };
 
         Some(Baseline {
-            responses: waits.requests(),
+            responses: latencies.requests(),
             median,
             longest: self.current.longest.max(self.previous.longest),
-            long_poll: long_poll.min(LONG_POLL),
+            long_poll: long_poll.min(LONG_POLL_MAX),
         })
     }
 
@@ -175,33 +178,33 @@ impl HangDetector {
     ///
     /// `service_baseline` is `None` if the service has no recent responses, in which case the last
     /// known baseline applies.
-    pub(super) fn take_hanging(
+    pub(super) fn take_hung(
         &mut self,
         service_baseline: Option<Baseline>,
         now: Instant,
     ) -> Vec<Waiting> {
         self.service_baseline = service_baseline.or(self.service_baseline);
-        let longest = self.service_baseline.map_or(LONG_POLL, |baseline| {
+        let longest = self.service_baseline.map_or(LONG_POLL_MAX, |baseline| {
             baseline.longest.max(baseline.long_poll)
         });
         let hang_timeout = HANG_TIMEOUT_MIN.max(longest * HANG_FACTOR);
 
-        let is_hanging = |request: &mut Waiting| {
+        let is_hung = |request: &mut Waiting| {
             let upload = request.upload.as_ref();
             now.saturating_duration_since(request.started) >= hang_timeout
                 && !upload.is_some_and(|upload| upload.caused_delay(request.started, now))
         };
         self.waiting
             .iter_mut()
-            .filter_map(|(_, request)| request.take_if(is_hanging))
+            .filter_map(|(_, request)| request.take_if(is_hung))
             .collect()
     }
 
     /// Starts a new window when one is due, discarding data older than the previous window.
     pub(super) fn rotate_window(&mut self, now: Instant) {
-        let start = *self.period_start.get_or_insert(now);
-        if now.saturating_duration_since(start) >= PERIOD {
-            self.period_start = Some(now);
+        let start = *self.window_start.get_or_insert(now);
+        if now.saturating_duration_since(start) >= WINDOW {
+            self.window_start = Some(now);
             self.previous = std::mem::take(&mut self.current);
             self.unresponsive_since.retain(|_, since| *since >= start);
         }

@@ -5,7 +5,7 @@ use bytes::Buf;
 use http::HeaderMap;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
-use super::{FIELD, Features, UTF_8, head, identifier};
+use super::{FIELD_PREFIX, Features, UTF_8, head, identifier};
 
 /// Maximum number of body bytes to inspect.
 const BYTES_MAX: usize = 8 << 10;
@@ -19,8 +19,9 @@ pub struct Reader {
     features: Features,
     /// How to parse the body, or `None` to ignore it.
     format: Option<Format>,
-    start: Vec<u8>,
-    /// Whether the body has more bytes than `start`.
+    /// The start of the body, up to [`BYTES_MAX`] bytes.
+    prefix: Vec<u8>,
+    /// Whether the body has more bytes than `prefix`.
     is_truncated: bool,
     has_ended: bool,
 }
@@ -50,7 +51,7 @@ impl Reader {
         Reader {
             format: if is_read { format } else { None },
             features,
-            start: Vec::new(),
+            prefix: Vec::new(),
             is_truncated: false,
             has_ended: false,
         }
@@ -59,8 +60,8 @@ impl Reader {
     /// Appends a chunk of the body.
     pub fn add(&mut self, data: &impl Buf) {
         if self.format.is_some() && !self.is_truncated {
-            let length = data.chunk().len().min(BYTES_MAX - self.start.len());
-            self.start.extend_from_slice(&data.chunk()[..length]);
+            let length = data.chunk().len().min(BYTES_MAX - self.prefix.len());
+            self.prefix.extend_from_slice(&data.chunk()[..length]);
             self.is_truncated = length < data.remaining();
         }
     }
@@ -78,9 +79,9 @@ impl Reader {
 
         match self.format {
             None => {}
-            Some(Format::Grpc) => add_field_numbers(&mut features, &self.start, is_complete),
+            Some(Format::Grpc) => add_field_numbers(&mut features, &self.prefix, is_complete),
             Some(format) => {
-                let valid = str::from_utf8(&self.start)
+                let valid = str::from_utf8(&self.prefix)
                     .map_or_else(|error| error.valid_up_to(), |text| text.len());
                 // Truncation can split a character, which shouldn't count as invalid UTF-8.
                 let invalid_bytes_max = if is_complete {
@@ -88,15 +89,15 @@ impl Reader {
                 } else {
                     PARTIAL_CHAR_BYTES_MAX
                 };
-                if self.start.len() - valid <= invalid_bytes_max {
+                if self.prefix.len() - valid <= invalid_bytes_max {
                     features.add(UTF_8.to_owned());
                 }
 
                 if format == Format::Json {
-                    add_keys(&mut features, &self.start);
+                    add_keys(&mut features, &self.prefix);
                     // GraphQL and JSON:API return errors in a list. Don't treat those as items,
                     // since a healthy release may stop returning them.
-                    features.has_items = has_items(&self.start)
+                    features.has_items = has_items(&self.prefix)
                         && !features.names.iter().any(|name| name == "field errors");
                     features.knows_fields = is_complete;
                 }
@@ -117,7 +118,7 @@ fn add_keys(features: &mut Features, json: &[u8]) {
         if after.trim_ascii_start().starts_with(b":")
             && let Some(name) = identifier(quoted)
         {
-            features.add(format!("{FIELD}{name}"));
+            features.add(format!("{FIELD_PREFIX}{name}"));
         }
     }
 }
@@ -142,7 +143,7 @@ fn add_field_numbers(features: &mut Features, body: &[u8], is_complete: bool) {
         let Ok((number, wire_type)) = decode_key(&mut message) else {
             return;
         };
-        features.add(format!("{FIELD}{number}"));
+        features.add(format!("{FIELD_PREFIX}{number}"));
         if skip_field(wire_type, number, &mut message, DecodeContext::default()).is_err() {
             return;
         }

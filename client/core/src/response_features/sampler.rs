@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::{FIELD, Features, is_body_feature};
+use super::{FIELD_PREFIX, Features, is_body_feature};
 
 /// Maximum `(method, status)` pairs to track. Additional pairs aren't sampled.
 const KINDS_MAX: usize = 256;
 
-/// Limits on the features tracked per [`Profile`] and reported missing per sample.
-const NAMES_MAX: usize = 64;
+/// Limits on the features tracked per [`Baseline`] and reported missing per sample.
+const FEATURES_MAX: usize = 64;
 const MISSING_MAX: usize = 8;
 
 /// Control samples required before comparisons start.
@@ -33,7 +33,7 @@ const RATE_WINDOW: Duration = Duration::from_secs(60);
 
 /// Samples a service's responses for the duration of one rollout.
 #[derive(Debug, Default)]
-pub struct Sampler(BTreeMap<u16, BTreeMap<String, Kind>>);
+pub struct Sampler(BTreeMap<u16, BTreeMap<String, ResponseKind>>);
 
 /// The result of comparing a sample with the baseline.
 #[derive(Debug, Default, Eq, PartialEq)]
@@ -48,32 +48,34 @@ pub struct Comparison {
 
 /// Sampling state for one `(method, status)` pair.
 #[derive(Debug)]
-struct Kind {
+struct ResponseKind {
     /// Recent request count and window start, as `[control, canary]`.
     requests: [(f64, Instant); 2],
-    headers: Profile,
-    /// Learned only from bodies that were read, because some callers ask for compression.
-    bodies: Profile,
-    /// Learned only from non-empty lists, because an empty one says nothing about its items.
-    items: Profile,
+    headers: Baseline,
+    /// The baseline for body features. It only learns from bodies that could be read, which
+    /// excludes compressed ones.
+    bodies: Baseline,
+    /// The baseline for the fields of list items. It only learns from non-empty lists.
+    items: Baseline,
     /// Empty-list tracking, as `[control, canary]`.
-    lists: [Lists; 2],
+    lists: [EmptyListTracker; 2],
 }
 
 /// Tracks whether one release has stopped returning list items.
 #[derive(Debug, Default)]
-struct Lists {
-    /// Whether the latest sample had items. Cleared once it has counted against the other release.
+struct EmptyListTracker {
+    /// Whether the latest sample had list items. Cleared when it extends the other release's
+    /// `empty_streak`, so that each sample is only counted once.
     had_items: bool,
     empty_streak: u32,
 }
 
 /// Feature frequencies learned from the control's samples.
 #[derive(Debug, Default)]
-struct Profile {
+struct Baseline {
     samples: u32,
     /// Fraction of samples that included each feature.
-    shares: BTreeMap<String, f64>,
+    frequencies: BTreeMap<String, f64>,
 }
 
 impl Sampler {
@@ -82,7 +84,7 @@ impl Sampler {
     /// The target is about one sample per second for each release, method and status, with every
     /// response equally likely. Taking the first response in each second would instead bias the
     /// busier release's samples toward the start of bursts.
-    pub fn wants(
+    pub fn should_sample(
         &mut self,
         (method, status): (&str, u16),
         is_canary: bool,
@@ -92,11 +94,11 @@ impl Sampler {
         let has_capacity = self.0.values().map(BTreeMap::len).sum::<usize>() < KINDS_MAX;
         let kinds = self.0.entry(status).or_default();
         if has_capacity && !kinds.contains_key(method) {
-            let new = Kind {
+            let new = ResponseKind {
                 requests: [(0.0, now); 2],
-                headers: Profile::default(),
-                bodies: Profile::default(),
-                items: Profile::default(),
+                headers: Baseline::default(),
+                bodies: Baseline::default(),
+                items: Baseline::default(),
                 lists: Default::default(),
             };
             kinds.insert(method.to_owned(), new);
@@ -141,7 +143,7 @@ impl Sampler {
     }
 }
 
-impl Kind {
+impl ResponseKind {
     /// Records whether a sample has list items, and returns `true` if item fields should be
     /// expected in it.
     ///
@@ -176,7 +178,7 @@ impl Kind {
         Comparison {
             missing: missing.into_iter().take(MISSING_MAX).cloned().collect(),
             is_compressed: features.is_compressed,
-            has_fields: features.knows_fields && in_body.any(|name| name.starts_with(FIELD)),
+            has_fields: features.knows_fields && in_body.any(|name| name.starts_with(FIELD_PREFIX)),
         }
     }
 
@@ -194,11 +196,11 @@ impl Kind {
     }
 }
 
-impl Profile {
+impl Baseline {
     fn expected(&self) -> impl Iterator<Item = &String> {
-        self.shares
+        self.frequencies
             .iter()
-            .filter(|(_, share)| **share >= EXPECTED_RATIO && self.samples >= SAMPLES_MIN)
+            .filter(|(_, frequency)| **frequency >= EXPECTED_RATIO && self.samples >= SAMPLES_MIN)
             .map(|(name, _)| name)
     }
 
@@ -213,15 +215,15 @@ impl Profile {
         self.samples += 1;
 
         let weight = 1.0 / f64::from(self.samples);
-        self.shares.retain(|name, share| {
-            let has = features.names.contains(name);
-            *share += weight * (f64::from(has) - *share);
-            has || *share >= 0.5
+        self.frequencies.retain(|name, frequency| {
+            let is_present = features.names.contains(name);
+            *frequency += weight * (f64::from(is_present) - *frequency);
+            is_present || *frequency >= 0.5
         });
 
         for name in features.names.iter().filter(|name| should_learn(name)) {
-            if self.shares.len() < NAMES_MAX && !self.shares.contains_key(name) {
-                self.shares.insert(name.clone(), weight);
+            if self.frequencies.len() < FEATURES_MAX && !self.frequencies.contains_key(name) {
+                self.frequencies.insert(name.clone(), weight);
             }
         }
     }
@@ -244,7 +246,7 @@ mod tests {
         for second in 0..2_000 {
             for count in &mut samples {
                 let now = start + Duration::from_secs(second);
-                *count += u32::from(sampler.wants(KIND, false, now, random.random()));
+                *count += u32::from(sampler.should_sample(KIND, false, now, random.random()));
             }
         }
         let is_a_tenth = |count: &u32| (150..250).contains(count);
@@ -264,7 +266,7 @@ mod tests {
         };
 
         let mut sampler = Sampler::default();
-        sampler.wants(KIND, false, Instant::now(), 0.0);
+        sampler.should_sample(KIND, false, Instant::now(), 0.0);
         let mut missing = BTreeSet::new();
         for (control, canary) in control.iter().cycle().zip(canary.iter().cycle()).take(100) {
             sampler.compare(KIND, false, &read(control));
@@ -303,7 +305,7 @@ mod tests {
     #[test]
     fn random_names_are_not_reported_and_take_no_room() {
         let (mut sampler, now) = (Sampler::default(), Instant::now());
-        sampler.wants(KIND, false, now, 0.0);
+        sampler.should_sample(KIND, false, now, 0.0);
         let features = |names: Vec<String>| Features {
             names,
             ..Features::default()
@@ -312,11 +314,14 @@ mod tests {
             let random = (0..100).map(|index| format!("header {sample}-{index}"));
             let names = ["header etag".to_owned()].into_iter().chain(random);
             sampler.compare(KIND, false, &features(names.collect()));
-            sampler.wants((&format!("GET /{sample}"), 200), false, now, 0.0);
+            sampler.should_sample((&format!("GET /{sample}"), 200), false, now, 0.0);
         }
         let compared = sampler.compare(KIND, true, &features(Vec::new()));
         assert_eq!(compared.unwrap().missing, ["header etag"]);
         assert_eq!(sampler.0[&200].len(), KINDS_MAX);
-        assert_eq!(sampler.0[&200][KIND.0].headers.shares.len(), NAMES_MAX);
+        assert_eq!(
+            sampler.0[&200][KIND.0].headers.frequencies.len(),
+            FEATURES_MAX
+        );
     }
 }

@@ -13,7 +13,7 @@ use trimtab_proto::v1::{Instance, InstanceStatusChange, ViewDelta, WatchResponse
 pub fn merge_deltas(responses: Vec<WatchResponse>) -> Vec<WatchResponse> {
     let mut chains: Vec<Chain> = Vec::new();
     // For each service, the chain that its next delta can extend.
-    let mut open: HashMap<String, ChainEnd> = HashMap::new();
+    let mut open_chains: HashMap<String, ChainEnd> = HashMap::new();
 
     for response in responses {
         // Merging moves a delta earlier, to the start of its chain. Close all chains on any other
@@ -21,24 +21,24 @@ pub fn merge_deltas(responses: Vec<WatchResponse>) -> Vec<WatchResponse> {
         let was_stale = chains.last().map(|chain| chain.first.possibly_stale);
         let is_delta = matches!(response.kind, Some(Kind::Delta(_)));
         if !is_delta || was_stale != Some(response.possibly_stale) {
-            open.clear();
+            open_chains.clear();
         }
 
         let Some(Kind::Delta(delta)) = &response.kind else {
             chains.push(Chain::new(response));
             continue;
         };
-        match open.get_mut(&delta.service) {
+        match open_chains.get_mut(&delta.service) {
             Some(end) if end.revision == delta.from_revision => {
                 end.revision = delta.revision;
-                chains[end.position].later.push(delta.clone());
+                chains[end.position].later_deltas.push(delta.clone());
             }
             _ => {
                 let end = ChainEnd {
                     position: chains.len(),
                     revision: delta.revision,
                 };
-                open.insert(delta.service.clone(), end);
+                open_chains.insert(delta.service.clone(), end);
                 chains.push(Chain::new(response));
             }
         }
@@ -50,7 +50,7 @@ pub fn merge_deltas(responses: Vec<WatchResponse>) -> Vec<WatchResponse> {
 /// A response and the subsequent deltas to merge into it.
 struct Chain {
     first: WatchResponse,
-    later: Vec<ViewDelta>,
+    later_deltas: Vec<ViewDelta>,
 }
 
 /// The tail of a service's open chain.
@@ -65,16 +65,16 @@ impl Chain {
     fn new(first: WatchResponse) -> Self {
         Self {
             first,
-            later: Vec::new(),
+            later_deltas: Vec::new(),
         }
     }
 
     /// Merges the later deltas into the first response.
     fn into_response(mut self) -> WatchResponse {
         if let Some(Kind::Delta(delta)) = &mut self.first.kind
-            && !self.later.is_empty()
+            && !self.later_deltas.is_empty()
         {
-            merge(delta, self.later);
+            merge(delta, self.later_deltas);
         }
         self.first
     }
@@ -86,11 +86,11 @@ enum InstanceChange {
     Status(i32),
 }
 
-fn merge(merged: &mut ViewDelta, later: Vec<ViewDelta>) {
+fn merge(merged: &mut ViewDelta, later_deltas: Vec<ViewDelta>) {
     let mut instances = BTreeMap::new();
     move_instances(merged, &mut instances);
 
-    for mut delta in later {
+    for mut delta in later_deltas {
         move_instances(&mut delta, &mut instances);
 
         let ViewDelta {

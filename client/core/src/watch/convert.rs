@@ -48,7 +48,7 @@ pub(super) fn view_from_wire(
         revision: message.revision,
         groups: groups.into_values().collect(),
         policy: Policy::from(&route.and_then(|route| route.policy).unwrap_or_default()),
-        address_reuse: message.address_reuse_revision,
+        address_reuse_revision: message.address_reuse_revision,
         canary: (!message.canary.is_empty()).then(|| message.canary.as_str().into()),
     }
 }

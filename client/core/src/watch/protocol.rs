@@ -14,7 +14,7 @@ use wire::watch_request::Kind as Request;
 use wire::watch_response::Kind as Response;
 
 pub use self::load_reports::final_report;
-use self::load_reports::{report_interval, requests_in_flight};
+use self::load_reports::{in_flight_report, report_interval};
 use crate::caller_info::CallerInfo;
 use crate::watch::subscriptions::{
     SUBSCRIPTIONS_MAX, Source, SubscriberId, Subscriptions, ViewState, WatchedService,
@@ -99,7 +99,8 @@ pub struct WatchProtocol {
     max_age_deadline: Option<Duration>,
     /// When to send the delayed acks.
     acks_at: Option<Duration>,
-    /// The time of the last response or timeout.
+    /// When the last response or timeout was handled. Like every time in this struct, it's measured
+    /// from when the stream was opened.
     now: Duration,
     /// The previous cluster's views stay in use until this time, while instances register with the
     /// new cluster.
@@ -114,7 +115,7 @@ struct SubscriptionState {
     /// Distinguishes this watch from a later watch of the same service.
     first_subscriber: SubscriberId,
     /// The last revision acked.
-    acked: u64,
+    acked_revision: u64,
     /// The earliest time for the next ack. The registry can ask for a delay with each delta.
     ack_at: Duration,
     /// Whether a full view has been requested. Deltas are ignored until it arrives.
@@ -356,7 +357,7 @@ impl WatchProtocol {
         };
 
         let applied = watched.applied_revision(self.cluster);
-        if applied <= state.acked {
+        if applied <= state.acked_revision {
             return;
         }
         if state.ack_at > self.now {
@@ -367,8 +368,8 @@ impl WatchProtocol {
 
         // Send in-flight counts before the ack. Teardown checks both, and if the ack arrived first,
         // a group that's still handling requests could look idle.
-        state.acked = applied;
-        self.outbox.extend(requests_in_flight(watched));
+        state.acked_revision = applied;
+        self.outbox.extend(in_flight_report(watched));
         self.outbox.push_back(Request::Ack(wire::Ack {
             service: watched.name.to_string(),
             revision: applied,

@@ -16,12 +16,13 @@ use crate::watch::convert::{instance_from_wire, instance_to_wire, view_from_wire
 #[derive(Debug, Clone, PartialEq)]
 pub struct ReceivedView {
     view: Arc<View>,
-    /// The message without the instances.
+    /// The view's wire message, with its instances removed.
     head: Arc<wire::View>,
-    /// The digest of the whole message.
+    /// The digest of the full wire message, including its instances.
     digest: u64,
 }
 
+/// Maps each instance ID to the instance's group name and the instance.
 type Instances = BTreeMap<Arc<str>, (Arc<str>, Instance)>;
 
 impl ReceivedView {

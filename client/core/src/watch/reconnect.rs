@@ -7,7 +7,7 @@ use rand::{Rng, RngExt};
 use crate::backoff::Backoff;
 use crate::watch::cluster_mismatch::{CALLER_SEARCH_TIMEOUT, MismatchTracker};
 use crate::watch::protocol::{AcceptedReplicas, DisconnectReason};
-use crate::watch::search::search_min;
+use crate::watch::search::min_search_time;
 
 /// The initial backoff spreads out reconnects after a replica fails. The maximum bounds how long
 /// clients take to notice that the registry is back.
@@ -21,34 +21,35 @@ const GOING_AWAY_MAX: Duration = Duration::from_secs(5);
 /// Reconnection state that persists across watch streams.
 #[derive(Debug)]
 pub struct Reconnect {
-    replicas: usize,
+    endpoint_count: usize,
     backoff: Backoff,
     /// Consecutive leaderless replicas seen. If all are leaderless, quorum is lost and their
     /// possibly stale views are accepted.
-    stale: usize,
+    leaderless_count: usize,
     /// When the current search for a leader started.
-    stale_since: Option<Instant>,
-    other: MismatchTracker,
+    search_started_at: Option<Instant>,
+    mismatches: MismatchTracker,
 }
 
 impl Reconnect {
     /// Creates the state for the given number of configured endpoints.
-    pub fn new(replicas: usize) -> Self {
+    pub fn new(endpoint_count: usize) -> Self {
         Self {
-            replicas,
+            endpoint_count,
             backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
-            stale: 0,
-            stale_since: None,
-            other: MismatchTracker::new(replicas, CALLER_SEARCH_TIMEOUT),
+            leaderless_count: 0,
+            search_started_at: None,
+            mismatches: MismatchTracker::new(endpoint_count, CALLER_SEARCH_TIMEOUT),
         }
     }
 
     /// Returns which replicas the next stream may use.
     pub fn accepted(&self, now: Instant) -> AcceptedReplicas {
-        let searched = now.saturating_duration_since(self.stale_since.unwrap_or(now));
+        let elapsed = now.saturating_duration_since(self.search_started_at.unwrap_or(now));
         AcceptedReplicas {
-            stale: self.stale + 1 >= self.replicas && searched >= search_min(self.replicas),
-            other_cluster: self.other.can_switch(now),
+            stale: self.leaderless_count + 1 >= self.endpoint_count
+                && elapsed >= min_search_time(self.endpoint_count),
+            other_cluster: self.mismatches.can_switch(now),
         }
     }
 
@@ -64,26 +65,26 @@ impl Reconnect {
         was_established: bool,
         rng: &mut impl Rng,
     ) -> Option<Duration> {
-        self.stale = match reason {
-            DisconnectReason::Stale => self.stale + 1,
+        self.leaderless_count = match reason {
+            DisconnectReason::Stale => self.leaderless_count + 1,
             DisconnectReason::LostLeader => 1,
             // An unusable replica can't offer a newer view either, so count it as leaderless if a
             // search for a leader is already underway.
             DisconnectReason::Broken(_) | DisconnectReason::ClusterMismatch if !was_established => {
-                self.stale + usize::from(self.stale > 0)
+                self.leaderless_count + usize::from(self.leaderless_count > 0)
             }
             _ => 0,
         };
-        self.stale_since = match self.stale {
+        self.search_started_at = match self.leaderless_count {
             0 => None,
             1 => Some(now),
-            _ => self.stale_since,
+            _ => self.search_started_at,
         };
 
         match reason {
-            DisconnectReason::ClusterMismatch => self.other.record_mismatch(position, now),
-            _ if was_established => self.other.record_match(),
-            _ => self.other.record_unreachable(position),
+            DisconnectReason::ClusterMismatch => self.mismatches.record_mismatch(position, now),
+            _ if was_established => self.mismatches.record_match(),
+            _ => self.mismatches.record_unreachable(position),
         }
 
         if matches!(reason, DisconnectReason::Idle) {

@@ -13,8 +13,8 @@ const SEARCH_TIME_MIN: Duration = Duration::from_secs(1);
 ///
 /// A short endpoint list may point at load balancers, in which case trying each endpoint once
 /// wouldn't reach every replica.
-pub(crate) fn search_min(endpoints: usize) -> Duration {
-    if endpoints < REPLICAS_MIN {
+pub(crate) fn min_search_time(endpoint_count: usize) -> Duration {
+    if endpoint_count < REPLICAS_MIN {
         SEARCH_TIME_MIN
     } else {
         Duration::ZERO

@@ -60,7 +60,7 @@ pub enum Source {
 pub struct Subscriptions {
     services: BTreeMap<Arc<str>, WatchedService>,
     /// Unreported load for services that are no longer watched.
-    ended: BTreeMap<Arc<str>, Arc<Loads>>,
+    unreported_loads: BTreeMap<Arc<str>, Arc<Loads>>,
     /// The ID of the cluster in use, or 0 if not yet known.
     cluster: u64,
     last_subscriber: u64,
@@ -188,7 +188,7 @@ impl Subscriptions {
         let watched = self.services.entry(Arc::clone(&name)).or_insert_with(|| {
             // Carry over any unreported load from an earlier watch of this service.
             let loads = self
-                .ended
+                .unreported_loads
                 .remove(service)
                 .unwrap_or_else(|| Arc::new(Loads::new(&name)));
             WatchedService::new(name, subscriber, loads)
@@ -199,7 +199,7 @@ impl Subscriptions {
         Ok(subscriber)
     }
 
-    /// Unsubscribes a balancer. Returns `true` if it was the service's last, which ends the watch.
+    /// Unsubscribes a balancer. Returns `true` if no subscribers remain, which ends the watch.
     pub fn unsubscribe(&mut self, service: &str, subscriber: SubscriberId) -> bool {
         let Some(watched) = self.services.get_mut(service) else {
             return false;
@@ -207,7 +207,7 @@ impl Subscriptions {
         watched.subscribers.remove(&subscriber);
         let is_last = watched.subscribers.is_empty();
         if is_last && let Some(watched) = self.services.remove(service) {
-            self.ended.insert(watched.name, watched.loads);
+            self.unreported_loads.insert(watched.name, watched.loads);
         }
         is_last
     }
@@ -216,7 +216,9 @@ impl Subscriptions {
     ///
     /// If `is_closing` is set, this also includes the services still being watched.
     pub fn take_loads(&mut self, is_closing: bool) -> Vec<Arc<Loads>> {
-        let mut loads: Vec<_> = std::mem::take(&mut self.ended).into_values().collect();
+        let mut loads: Vec<_> = std::mem::take(&mut self.unreported_loads)
+            .into_values()
+            .collect();
         if is_closing {
             loads.extend(self.services().map(|watched| Arc::clone(&watched.loads)));
         }
@@ -224,7 +226,7 @@ impl Subscriptions {
     }
 
     /// Records that a balancer now routes all new requests using `revision`.
-    pub fn view_applied(
+    pub fn mark_view_applied(
         &mut self,
         service: &str,
         subscriber: SubscriberId,
@@ -307,7 +309,8 @@ impl WatchedService {
         &self.loads
     }
 
-    /// Returns the oldest revision in use by any balancer, or 0 if one has no view from `cluster`.
+    /// Returns the oldest revision in use by any balancer, or 0 if some balancer hasn't applied a
+    /// view from `cluster` yet.
     pub(super) fn applied_revision(&self, cluster: u64) -> u64 {
         let applied = self.subscribers.values().map(|view| {
             if view.cluster == cluster {

@@ -72,8 +72,9 @@ impl Subchannel {
         loop {
             tokio::select! {
                 () = self.connect(&mut backoff) => {}
-                // A server with a thread per connection may never accept a probe while our pooled
-                // connections occupy all of its threads.
+                // A thread-per-connection server may never accept a probe while our pooled
+                // connections occupy all of its threads, so a response on one of those connections
+                // also counts as connected.
                 () = self.responded.notified() => {}
             }
             tracing::debug!(address = %self.address, "instance connected");
@@ -110,7 +111,7 @@ impl Subchannel {
     /// Retries until an attempt succeeds.
     async fn connect(&self, backoff: &mut Backoff) {
         let started = Instant::now();
-        while let Err(error) = self.connector.with_limits(self.attempt()).await {
+        while let Err(error) = self.connector.with_limits(self.try_connect()).await {
             let is_slow =
                 matches!(error, ConnectError::Timeout(_)) && started.elapsed() < SLOW_CONNECT_GRACE;
             let state = if is_slow {
@@ -125,12 +126,15 @@ impl Subchannel {
     }
 
     /// Opens an HTTP/2 connection. For other protocols, it only probes the endpoint.
-    async fn attempt(&self) -> Result<(), ConnectError> {
+    async fn try_connect(&self) -> Result<(), ConnectError> {
         match self.context.protocol {
-            Protocol::Tcp => drop(self.connector.tcp().await?),
-            Protocol::Http1 { .. } => drop(self.connector.accepted_stream().await?),
+            Protocol::Tcp => drop(self.connector.connect_tcp().await?),
+            Protocol::Http1 { .. } => drop(self.connector.connect_verified_stream().await?),
             Protocol::Http2 { keepalive } => {
-                let connection = self.connector.http2(keepalive, &self.received_data).await?;
+                let connection = self
+                    .connector
+                    .connect_http2(keepalive, &self.received_data)
+                    .await?;
                 self.http2.add(connection);
             }
         }
@@ -152,7 +156,7 @@ impl Subchannel {
                 return close_reason;
             }
 
-            if let Err(error) = self.connector.with_limits(self.attempt()).await {
+            if let Err(error) = self.connector.with_limits(self.try_connect()).await {
                 tracing::debug!(address = %self.address, %error, "failed to open an additional connection");
                 let delay = backoff.next(&mut rand::rng());
                 let _ = timeout(delay, self.http2.wait_until_disconnected()).await;
@@ -182,7 +186,7 @@ impl Subchannel {
     /// waiting, or if the instance's identity is revoked.
     async fn finish_requests(&self) {
         let completed = async {
-            self.http2.ended().await;
+            self.http2.wait_until_drained().await;
             self.http1.close().await;
         };
         let identity = self.connector.tls_identity.as_deref();
@@ -190,7 +194,7 @@ impl Subchannel {
         let close_reason = tokio::select! {
             biased;
             () = completed => return,
-            _ = async { self.context.closed.add().await } => CloseReason::Evicted,
+            _ = async { self.context.draining.add().await } => CloseReason::Evicted,
             () = self.context.tls.revoked(identity) => CloseReason::Revoked,
         };
         self.http2.abort(close_reason);

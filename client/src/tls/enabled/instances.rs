@@ -130,7 +130,7 @@ impl InstanceTls {
 
         match handshake(stream, host, config).await {
             Ok(stream) => Ok(Either::Left(stream)),
-            Err(error) => Err(self.failed(error)),
+            Err(error) => Err(self.handshake_error(error)),
         }
     }
 
@@ -147,13 +147,13 @@ impl InstanceTls {
         };
         match timeout(FIRST_DATA_TIMEOUT, wait_for_data(stream)).await {
             Ok(Err(ConnectError::Io(_))) => Err(HandshakeError::Closed),
-            Ok(Err(error)) => Err(self.failed(error)),
+            Ok(Err(error)) => Err(self.handshake_error(error)),
             // A timeout isn't a rejection, because some servers wait for the client to send first.
             Ok(Ok(())) | Err(_) => Ok(()),
         }
     }
 
-    fn failed(&self, error: ConnectError) -> HandshakeError {
+    fn handshake_error(&self, error: ConnectError) -> HandshakeError {
         match &self.custom_ca {
             Some((file, _)) => HandshakeError::FailedWithCa {
                 error,

@@ -33,30 +33,30 @@ impl RequestWindow<'_> {
     /// The service-wide check runs even if a release already has a finding, so that a worse outage
     /// never results in a less severe alarm.
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let mut findings = self.comparisons();
-        findings.extend(self.by_identity(Fault::Failure, |requests| {
+        let mut findings = self.comparison_findings();
+        findings.extend(self.check_per_identity(Fault::Failure, |requests| {
             requests.service_error_finding().into_iter().collect()
         }));
         findings
     }
 
     /// Returns the findings about individual releases and instances.
-    pub(super) fn comparisons(&self) -> Vec<Finding> {
+    pub(super) fn comparison_findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for fault in Fault::ALL {
             let outlier_analysis = self.outlier_analysis(fault);
-            findings.extend(self.by_identity(fault, |requests| {
+            findings.extend(self.check_per_identity(fault, |requests| {
                 requests
-                    .evaluated()
+                    .evaluated_releases()
                     .filter_map(|release| requests.fault_rate_finding(release, &outlier_analysis))
                     .collect()
             }));
-            findings.extend(self.outliers(&outlier_analysis));
+            findings.extend(self.outlier_findings(&outlier_analysis));
         }
 
         if self.is_settled {
             for (group, load) in self
-                .evaluated()
+                .evaluated_releases()
                 .filter(|(group, _)| self.serves_all_paths(group))
             {
                 findings.extend(self.success_rate_finding(group, load));
@@ -68,12 +68,12 @@ impl RequestWindow<'_> {
 
     /// Runs `check` per caller identity, so that one caller's false reports can't alter another's
     /// findings.
-    fn by_identity(
+    fn check_per_identity(
         &self,
         fault: Fault,
         check: impl Fn(RequestWindow<'_>) -> Vec<Finding>,
     ) -> Vec<Finding> {
-        self.service.findings(
+        self.service.check_per_identity(
             fault,
             |loads| check(RequestWindow { loads, ..*self }),
             |finding| &mut finding.details,
@@ -94,7 +94,9 @@ impl RequestWindow<'_> {
             return None;
         }
 
-        let others = self.others(group).filter(|(other, _)| is_compared(other));
+        let others = self
+            .other_releases(group)
+            .filter(|(other, _)| is_compared(other));
         let (better, lower) = outlier_analysis.significantly_better((group, load), others)?;
         let rate = outlier_analysis.rate(group, load);
         let mut message = format!(
@@ -110,7 +112,7 @@ impl RequestWindow<'_> {
 
         // Any end user can request a missing page, so ignore unsuccessful requests that a single
         // sticky user may have caused. Errors are reported regardless.
-        let table = self.service.tables.get(&Some(group.clone()));
+        let table = self.service.method_tables.get(&Some(group.clone()));
         let is_from_one_user = table
             .is_some_and(|table| table.is_dominated_by_one_set(|status| fault.includes(status)));
         let may_be_from_one_user = self.is_long && load.sticky_requests > 0;
@@ -137,7 +139,7 @@ impl RequestWindow<'_> {
     }
 
     /// Reports statistically significant outliers that are still ready.
-    fn outliers(&self, outlier_analysis: &OutlierAnalysis<'_>) -> Vec<Finding> {
+    fn outlier_findings(&self, outlier_analysis: &OutlierAnalysis<'_>) -> Vec<Finding> {
         let ready = outlier_analysis.outliers.iter().filter(|outlier| {
             let instance = self.view.instances.get(&outlier.id);
             let is_ready = instance.is_some_and(|instance| instance.status() == Status::Ready);
@@ -173,22 +175,22 @@ impl RequestWindow<'_> {
     /// also lowers the success rate.
     fn success_rate_finding(&self, group: &GroupName, load: &Load) -> Option<Finding> {
         let before = self.before_switch_to(group)?;
-        let now = client_faults(load);
+        let current = client_faults(load);
         let baseline = client_faults(&before.load);
         let [success_rate, baseline_success_rate] =
-            [now, baseline].map(|rate| 1.0 - rate.fraction());
+            [current, baseline].map(|rate| 1.0 - rate.fraction());
         let expected_successes = baseline_success_rate * before.rate * self.length.as_secs_f64();
 
-        let has_collapsed = now.faults >= FAILURES_MIN
+        let has_collapsed = current.faults >= FAILURES_MIN
             && success_rate < baseline_success_rate / 2.0
             && (load.successes() as f64) < expected_successes / 2.0
-            && now.p_value_above(baseline) < ALPHA;
+            && current.p_value_above(baseline) < ALPHA;
         has_collapsed.then(|| {
             let message = format!(
                 "{group} returned client errors or redirects for {} of {} requests, compared \
                  with {} for {} before the switch",
-                now.percent(),
-                now.requests,
+                current.percent(),
+                current.requests,
                 baseline.percent(),
                 before.group,
             );
@@ -199,16 +201,16 @@ impl RequestWindow<'_> {
         })
     }
 
-    /// Reports a release that is much slower than another release, or than the service was before
-    /// the switch.
+    /// Reports a release that is much slower than another release, or much slower than the service
+    /// was before the switch.
     fn latency_finding(&self, group: &GroupName, load: &Load) -> Option<Finding> {
         let finding = |message| Finding::new(Subject::Latency(group.clone()), message);
 
         for (other, baseline) in self
-            .others(group)
+            .other_releases(group)
             .filter(|(other, _)| self.serves_all_paths(other))
         {
-            if let Some(message) = self.slower_than(group, load, other.as_str(), baseline) {
+            if let Some(message) = self.describe_slowdown(group, load, other.as_str(), baseline) {
                 return Some(Finding {
                     better: Some(other.clone()),
                     ..finding(message)
@@ -218,14 +220,14 @@ impl RequestWindow<'_> {
 
         let before = self.before_switch_to(group)?;
         let other = format!("{} before the switch", before.group);
-        let message = self.slower_than(group, load, &other, &before.load)?;
+        let message = self.describe_slowdown(group, load, &other, &before.load)?;
         Some(Finding {
             suspect: Some(group.clone()),
             ..finding(message)
         })
     }
 
-    fn slower_than(
+    fn describe_slowdown(
         &self,
         group: &GroupName,
         load: &Load,
@@ -267,7 +269,7 @@ impl RequestWindow<'_> {
                 && !is_within_noise(rate.faults, rate.requests, HEALTHY_ERROR_RATE)
         };
         let is_unusual = all.fraction() > NORMAL_ERROR_RATE_MAX
-            || all.is_significantly_above(self.service.earlier);
+            || all.is_significantly_above(self.service.prior_error_rate);
         if !(is_high(unambiguous) || is_high(all) && is_unusual) {
             return None;
         }

@@ -101,7 +101,7 @@ impl RequestWindow<'_> {
 
         // Ambiguous errors such as NOT_FOUND may be routine for this service, so derive the
         // threshold from its earlier error rate.
-        let earlier = self.service.earlier;
+        let earlier = self.service.prior_error_rate;
         let unusual = match earlier.requests {
             0 => NORMAL_ERROR_RATE_MAX,
             _ => FAULT_ALARM_THRESHOLD.above(earlier.fraction()),
@@ -121,7 +121,7 @@ impl RequestWindow<'_> {
             Some(limit) => Excess {
                 rate: Rate {
                     requests: latencies.requests(),
-                    faults: latencies.requests_from(limit),
+                    faults: latencies.requests_at_or_above(limit),
                 },
                 threshold: Some(SLOW_FRACTION),
             },
@@ -138,7 +138,7 @@ impl RequestWindow<'_> {
         group: &GroupName,
         outlier_analysis: &OutlierAnalysis<'_>,
     ) -> Option<(&GroupName, f64)> {
-        self.others(group)
+        self.other_releases(group)
             .filter(|(_, load)| load.requests > 0)
             .map(|(other, load)| (other, outlier_analysis.rate(other, load).fraction()))
             .min_by(|(_, a), (_, b)| a.total_cmp(b))
@@ -149,7 +149,7 @@ impl RequestWindow<'_> {
         let before = self
             .before_switch_to(group)
             .map(|before| (&before.group, &before.load));
-        self.others(group)
+        self.other_releases(group)
             .chain(before)
             .filter_map(|(other, load)| Some((other, load.latencies.quantile(0.5)?)))
             .min_by_key(|(_, median)| *median)
@@ -158,7 +158,12 @@ impl RequestWindow<'_> {
     /// Builds the finding for a subject that hasn't recovered yet.
     ///
     /// `when` is the message suffix describing the window in which `excess` was measured.
-    pub(super) fn unrecovered(&self, subject: Subject, excess: Excess, when: &str) -> Finding {
+    pub(super) fn unrecovered_finding(
+        &self,
+        subject: Subject,
+        excess: Excess,
+        when: &str,
+    ) -> Finding {
         let fraction = excess.rate.percent();
         let requests = excess.rate.requests;
         let found = match &subject {

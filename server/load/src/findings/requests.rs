@@ -25,6 +25,7 @@ pub(super) struct Scope {
     pub(super) outliers: BTreeSet<InstanceId>,
 }
 
+/// One window of a service's traffic, with the context needed to check it.
 #[derive(Clone, Copy)]
 pub(super) struct RequestWindow<'a> {
     pub(super) view: &'a ServiceView,
@@ -33,7 +34,9 @@ pub(super) struct RequestWindow<'a> {
     /// The traffic to evaluate, either from all callers or from a single identity.
     pub(super) loads: &'a BTreeMap<TargetGroup, Load>,
     pub(super) length: Duration,
+    /// Whether this is a 1, 3 or 10 minute window, rather than the last 10 seconds.
     pub(super) is_long: bool,
+    /// Whether the window lies entirely after the last route change.
     pub(super) is_settled: bool,
     pub(super) before_switch: Option<&'a BeforeSwitch>,
     pub(super) solo: &'a SoloAges,
@@ -54,7 +57,7 @@ impl Scope {
     /// Traffic to any other group predates a route change.
     pub(super) fn in_use(view: &ServiceView, recent: &ServiceLoad) -> Self {
         let in_use = view.groups.iter().filter(|(group, state)| {
-            let by_name = recent.by_name.get(&Some(group.clone()));
+            let by_name = recent.routed_by_name.get(&Some(group.clone()));
             let has_direct_requests = by_name.is_some_and(|load| load.requests > 0);
             is_in_route(view, group) || has_direct_requests && *state != GroupState::RolledBack
         });
@@ -73,14 +76,16 @@ impl<'a> RequestWindow<'a> {
             .filter_map(|(target, load)| Some((target.as_ref()?, load)))
     }
 
-    pub(super) fn evaluated(&self) -> impl Iterator<Item = (&'a GroupName, &'a Load)> + use<'a> {
+    pub(super) fn evaluated_releases(
+        &self,
+    ) -> impl Iterator<Item = (&'a GroupName, &'a Load)> + use<'a> {
         let scope = self.scope;
         self.groups()
             .filter(|(group, _)| scope.evaluated.contains(group))
     }
 
     /// Returns the releases to compare `group` with.
-    pub(super) fn others(
+    pub(super) fn other_releases(
         &self,
         group: &GroupName,
     ) -> impl Iterator<Item = (&'a GroupName, &'a Load)> {

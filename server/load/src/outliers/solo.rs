@@ -28,7 +28,7 @@ pub(crate) struct SoloTracker {
     streaks: BTreeMap<GroupName, Streak>,
     /// When each instance's last streak ended. Streaks with fewer than `FAILURES_MIN` faults are
     /// ignored, since they often occur by chance at low traffic.
-    until: BTreeMap<InstanceId, Timestamp>,
+    streak_ends: BTreeMap<InstanceId, Timestamp>,
 }
 
 /// Consecutive periods in which the same instance was solo.
@@ -45,13 +45,13 @@ pub(crate) type SoloAges = BTreeMap<InstanceId, Duration>;
 impl SoloTracker {
     /// Records the traffic in a period that ended at `end`.
     ///
-    /// `had_others` reports whether an instance's peers received traffic before this period. If
+    /// `had_peers` reports whether an instance's peers received traffic before this period. If
     /// they didn't, they have no stale rate to distort the comparison, and no streak starts.
-    pub(crate) fn add(
+    pub(crate) fn record(
         &mut self,
         end: Timestamp,
         load: &ServiceLoad,
-        had_others: impl Fn(&GroupName, &InstanceId) -> bool,
+        had_peers: impl Fn(&GroupName, &InstanceId) -> bool,
     ) {
         for (target, group_load) in &load.groups {
             let Some(group) = target else {
@@ -61,11 +61,11 @@ impl SoloTracker {
                 continue;
             }
 
-            // Extend the streak to cover this period, which has some of its faults even if the
-            // peers have returned.
+            // Even if the peers resumed serving during this period, the instance may have been solo
+            // for part of it, so extend its streak to the end of the period.
             let earlier = self.streaks.remove(group);
             if let Some(streak) = &earlier {
-                self.record(streak, end);
+                self.set_streak_end(streak, end);
             }
 
             let Some(mut streak) = Streak::from_period(load, group, group_load.requests, end)
@@ -74,18 +74,18 @@ impl SoloTracker {
             };
             if let Some(earlier) = earlier.filter(|earlier| earlier.id == streak.id) {
                 streak.faults = streak.faults.saturating_add(earlier.faults);
-            } else if streak.faults == 0 || !had_others(group, &streak.id) {
+            } else if streak.faults == 0 || !had_peers(group, &streak.id) {
                 continue;
             }
 
-            self.record(&streak, end);
+            self.set_streak_end(&streak, end);
             self.streaks.insert(group.clone(), streak);
         }
     }
 
-    fn record(&mut self, streak: &Streak, end: Timestamp) {
+    fn set_streak_end(&mut self, streak: &Streak, end: Timestamp) {
         if streak.faults >= FAILURES_MIN {
-            self.until.insert(streak.id.clone(), end);
+            self.streak_ends.insert(streak.id.clone(), end);
         }
     }
 
@@ -93,12 +93,12 @@ impl SoloTracker {
     pub(crate) fn expire(&mut self, retained: &RangeInclusive<Timestamp>) {
         self.streaks
             .retain(|_, streak| retained.contains(&streak.end));
-        self.until.retain(|_, end| retained.contains(end));
+        self.streak_ends.retain(|_, end| retained.contains(end));
     }
 
     pub(crate) fn ages(&self, now: Timestamp) -> SoloAges {
         let age = |end: Timestamp| now.saturating_duration_since(end);
-        self.until
+        self.streak_ends
             .iter()
             .map(|(id, end)| (id.clone(), age(*end)))
             .collect()

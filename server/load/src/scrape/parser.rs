@@ -189,7 +189,7 @@ impl Parser {
             let has_failed = match peer {
                 // Requests that got no response have a missing or unrecognized status.
                 Peer::Http | Peer::Grpc => {
-                    status(labels).is_none_or(|status| status.outcome() == Outcome::Failure)
+                    parse_status(labels).is_none_or(|status| status.outcome() == Outcome::Failure)
                 }
                 Peer::Redis => labels
                     .first(&["error"])
@@ -210,7 +210,7 @@ impl Parser {
     ) {
         let series = &REQUEST_SERIES[index];
         let scrape = self.served.entry(index).or_default();
-        let known_status = status(labels);
+        let known_status = parse_status(labels);
         let has_label = |names: &[&str]| labels.first(names).is_some();
         let status = match known_status {
             Some(status) => status,
@@ -231,7 +231,7 @@ impl Parser {
             return;
         }
 
-        let Some(mut route) = route(labels, &self.probes) else {
+        let Some(mut route) = parse_route(labels, &self.probes) else {
             return;
         };
         let limit = if status.is_unknown_method() {
@@ -274,7 +274,7 @@ impl Parser {
     }
 }
 
-fn status(labels: &Labels<'_>) -> Option<Status> {
+fn parse_status(labels: &Labels<'_>) -> Option<Status> {
     let label = labels.first(STATUS)?;
     let number = labels.first(GRPC_METHOD).and(label.parse().ok());
     number
@@ -283,7 +283,7 @@ fn status(labels: &Labels<'_>) -> Option<Status> {
 }
 
 /// Returns the method name for a series, or `None` if it describes probes.
-fn route(labels: &Labels<'_>, probes: &[String]) -> Option<String> {
+fn parse_route(labels: &Labels<'_>, probes: &[String]) -> Option<String> {
     let path = match (
         labels.first(&["grpc_service"]),
         labels.first(GRPC_METHOD),

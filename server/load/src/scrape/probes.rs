@@ -53,14 +53,14 @@ fn guess_path(name: &str) -> String {
 ///
 /// `seconds` is the time covered by the scrapes, summed over all instances.
 pub fn may_be_mostly_probes(requests: &Table, seconds: f64) -> bool {
-    let unattributed = unattributed(requests);
+    let unattributed = unattributed_requests(requests);
     unattributed > requests.requests() as f64 / 2.0
         && !significantly_exceeds(unattributed, UNATTRIBUTED_PER_SECOND * seconds)
 }
 
 /// Returns the number of requests beyond the expected probes, or 0 if the excess isn't significant.
-pub fn unexplained(requests: &Table, seconds: f64) -> f64 {
-    let unattributed = unattributed(requests);
+pub fn non_probe_requests(requests: &Table, seconds: f64) -> f64 {
+    let unattributed = unattributed_requests(requests);
     let both = [
         (unattributed, UNATTRIBUTED_PER_SECOND),
         (
@@ -92,7 +92,7 @@ pub fn busiest(requests: &Table) -> String {
     busiest.join(", ")
 }
 
-fn unattributed(requests: &Table) -> f64 {
+fn unattributed_requests(requests: &Table) -> f64 {
     let rows = [OTHER, "/", "GET /"]
         .into_iter()
         .flat_map(|route| requests.rows_for(route));

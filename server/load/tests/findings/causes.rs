@@ -15,7 +15,7 @@ const CHAIN: [Edge; 2] = [("web", "cart", 70), ("cart", "db", 70)];
 fn cause_of(service: &str, alarmed: &[(&str, bool)], edges: &[Edge]) -> Option<String> {
     let mut failed = FailedRequests::default();
     for (caller, callee, errors) in edges {
-        failed.add(caller.parse().unwrap(), callee.parse().unwrap(), *errors);
+        failed.record(caller.parse().unwrap(), callee.parse().unwrap(), *errors);
     }
 
     let mut alarms = AlarmsByService::new();

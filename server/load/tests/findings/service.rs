@@ -270,7 +270,7 @@ impl Service {
         let start = Timestamp::from_secs(self.now);
         self.now += PERIOD;
         let now = Timestamp::from_secs(self.now);
-        self.recent_history.add("s", start..now, &period);
+        self.recent_history.record("s", start..now, &period);
         self.recent_history.expire(now);
         self.recent_history.track_switches(&self.registry, now);
 
@@ -290,7 +290,7 @@ impl Service {
         let draws = successes.min(DRAWS_MAX);
         for _ in 0..draws {
             let factor = 5_f64.powf(self.random.random_range(-1.0..1.0));
-            drawn.count(Duration::from_secs_f64(factor * release.latency_ms / 1e3));
+            drawn.record(Duration::from_secs_f64(factor * release.latency_ms / 1e3));
         }
         let scale = |count: u32| (u64::from(count) * successes / draws.max(1)) as u32;
         let counts: Vec<u32> = drawn.to_counts().into_iter().map(scale).collect();

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl Registry {
     /// Removes instances whose address now belongs to another process.
-    pub(crate) fn remove_reused(
+    pub(crate) fn remove_displaced(
         &mut self,
         at: Position,
         time: Timestamp,
@@ -29,7 +29,7 @@ impl Registry {
             }
             let instances: Vec<&InstanceId> = instances.into_iter().collect();
             let kind = InstanceChangeKind::AddressReused;
-            events.extend(self.remove(at, time, kind, name, &instances));
+            events.extend(self.remove_instances(at, time, kind, name, &instances));
         }
         events
     }

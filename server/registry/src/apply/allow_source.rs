@@ -48,7 +48,7 @@ impl Registry {
         }
 
         if !deny {
-            self.update_allowed(service, from, *deny)?;
+            self.update_allowlist(service, from, *deny)?;
             let description = format!("allow {from} in service {service}");
             return Ok(self.commit_source_change(at, description, change, Vec::new()));
         }
@@ -63,7 +63,7 @@ impl Registry {
             should_remove,
         )?;
 
-        self.update_allowed(service, from, *deny)?;
+        self.update_allowlist(service, from, *deny)?;
         let description = format!("deny {from} in service {service}");
         Ok(self.commit_source_change(at, description, change, removals))
     }
@@ -141,7 +141,7 @@ impl Registry {
         change: &Change,
         removals: Removals,
     ) -> Output {
-        let mut events = vec![Event::ClusterChanged(self.record_at(
+        let mut events = vec![Event::ClusterChanged(self.record_cluster_change(
             at,
             description,
             change,

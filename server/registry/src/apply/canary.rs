@@ -137,17 +137,21 @@ fn plan_replacement(
     replaced: Vec<GroupName>,
 ) -> Result<RoutePlan, Rejection> {
     let should_keep = |name: &GroupName| !replaced.contains(name);
-    let Some(remaining) = current.weights.keep(should_keep) else {
+    let Some(remaining) = current.weights.filter_groups(should_keep) else {
         return shift::plan(service, current, request, change);
     };
 
     let tallies = service.tally();
-    let (weights, kind) =
-        shift::resolve(service, &current.next(remaining), &request.target, &tallies)?;
+    let (weights, kind) = shift::resolve(
+        service,
+        &current.with_weights(remaining),
+        &request.target,
+        &tallies,
+    )?;
     let mut planned = shift::plan_weights(service, current, request, change, (weights, kind))?;
 
     if let Some(new) = &mut planned.new {
-        new.route = Arc::new(new.route.keep_rules(should_keep));
+        new.route = Arc::new(new.route.filter_rules(should_keep));
     }
     for canary in &replaced {
         let warning = format!("this rolls back the previous canary, {canary}");

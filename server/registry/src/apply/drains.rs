@@ -111,7 +111,7 @@ impl Registry {
     /// The command is rejected if an operator drains the instance again in the meantime. For that
     /// check to work, call this on the same registry state in which the drain was found to be
     /// expired.
-    pub fn undrain(
+    pub fn undrain_command(
         &self,
         service: ServiceName,
         instance: InstanceId,

@@ -31,7 +31,7 @@ impl Registry {
 
         match &mut outcome {
             Outcome::Registered { revision, lease } => {
-                *revision = self.latest(command);
+                *revision = self.latest_target_revision(command);
                 *lease = Revision::default();
             }
             Outcome::StatusSet { revision }
@@ -39,14 +39,24 @@ impl Registry {
             | Outcome::TornDown { revision, .. }
             | Outcome::Synced { revision, .. }
             | Outcome::Adjusted { revision, .. }
-            | Outcome::Forgotten { revision, .. } => *revision = self.latest(command),
+            | Outcome::Forgotten { revision, .. } => {
+                *revision = self.latest_target_revision(command)
+            }
             Outcome::Shifted(routed) | Outcome::RolledBack(routed) => {
-                hide_planned_revision(routed, next.revision(), self.latest(command));
+                hide_planned_revision(
+                    routed,
+                    next.revision(),
+                    self.latest_target_revision(command),
+                );
             }
             Outcome::Rollout {
                 rollout, routed, ..
             } => {
-                hide_planned_revision(routed, next.revision(), self.latest(command));
+                hide_planned_revision(
+                    routed,
+                    next.revision(),
+                    self.latest_target_revision(command),
+                );
                 let rollout = Arc::make_mut(rollout);
                 for revision in [&mut rollout.id, &mut rollout.route_revision] {
                     if *revision == next.revision() {
@@ -63,7 +73,7 @@ impl Registry {
     }
 
     /// Returns the latest revision of the services or routes that `command` targets.
-    fn latest(&self, command: &Command) -> Revision {
+    fn latest_target_revision(&self, command: &Command) -> Revision {
         let revision_of = |name: &ServiceName| {
             self.service(name)
                 .map(Service::revision)
@@ -88,10 +98,10 @@ impl Registry {
             | Command::ConfirmNotification(_)
             | Command::SetClusterVersion(_) => self.applied().revision(),
             Command::Shift(request) => {
-                self.newest_route(request.shifts.iter().map(|shift| &shift.service))
+                self.newest_route_revision(request.shifts.iter().map(|shift| &shift.service))
             }
             Command::Rollback(request) => {
-                self.newest_route(request.targets.iter().map(|target| &target.service))
+                self.newest_route_revision(request.targets.iter().map(|target| &target.service))
             }
         }
     }

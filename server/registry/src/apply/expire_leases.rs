@@ -75,7 +75,7 @@ impl Registry {
             }
         }
 
-        events.extend(self.remove_reused(at, request.at, &reused));
+        events.extend(self.remove_displaced(at, request.at, &reused));
         suspected
     }
 
@@ -87,7 +87,7 @@ impl Registry {
                 .leased_instance(key)
                 .is_some_and(|instance| instance.suspect_since().is_some());
             if is_suspect && self.set_suspect(at, request.at, key, events, false) {
-                self.forget_restart(&key.service, &key.instance);
+                self.retract_restart(&key.service, &key.instance);
                 events.push(Event::LeaseRevived { key: key.clone() });
                 revived += 1;
             }
@@ -115,7 +115,7 @@ impl Registry {
             instances.dedup();
             expired += instances.len() as u32;
             let kind = InstanceChangeKind::Expired;
-            events.extend(self.remove(at, request.at, kind, service, &instances));
+            events.extend(self.remove_instances(at, request.at, kind, service, &instances));
         }
         expired
     }
@@ -133,12 +133,12 @@ impl Registry {
             return false;
         };
 
-        events.extend(service.edit(&key.instance, |instance| {
+        events.extend(service.edit_instance(&key.instance, |instance| {
             instance.suspect_since = if suspect { at.revision() } else { Revision(0) };
             instance.record_status(time, None);
         }));
         service.revision = at.revision();
-        events.extend(service.changed());
+        events.extend(service.change_event());
         true
     }
 }

@@ -25,8 +25,8 @@ impl Registry {
             .filter_map(|name| self.service(name));
         for service in known {
             let instances = service.instances().len();
-            // If the service changed after the request started, it may have had instances in the
-            // meantime.
+            // The service is empty now, but a change after the request started means that it may
+            // have had instances since the operator decided to forget it.
             let is_newer = started.is_some_and(|started| service.revision() > started);
             if instances == 0 && is_newer {
                 return Err(Rejection::ConcurrentUse(service.name().clone()));
@@ -52,7 +52,7 @@ impl Registry {
         let mut forgotten = Vec::with_capacity(count);
         let mut events = Vec::with_capacity(count);
         for name in &request.services {
-            let mut was_known = self.forget_allowed(name);
+            let mut was_known = self.delete_allowlist(name);
             if let Some(service) = self.service_mut(name) {
                 service.end(at.revision());
                 self.remove_if_ended(name);
@@ -67,7 +67,7 @@ impl Registry {
         if !forgotten.is_empty() {
             let names: Vec<&str> = forgotten.iter().map(ServiceName::as_str).collect();
             let description = format!("forget {}", names.join(", "));
-            let record = self.record_at(at, description, &request.change);
+            let record = self.record_cluster_change(at, description, &request.change);
             events.push(Event::ClusterChanged(record));
         }
 

@@ -31,7 +31,7 @@ impl Registry {
             Ok(Outcome::Adjusted {
                 revision: service.revision,
                 instance: service.instance(&request.instance).cloned(),
-                warnings: service.replaced_since(earlier).into_iter().collect(),
+                warnings: service.superseded_warning(earlier).into_iter().collect(),
             })
         };
 
@@ -116,7 +116,7 @@ impl Service {
         }
 
         let is_drained = self.drains.contains_key(id);
-        let leaving = self.edit(id, |instance| {
+        let leaving = self.edit_instance(id, |instance| {
             instance.force_drained = is_drained;
             if let Adjustment::Capacity(capacity) = request.adjustment {
                 instance.capacity_override = capacity;
@@ -125,7 +125,7 @@ impl Service {
 
         self.revision = at;
         self.record_change(at, kind, description, &request.change);
-        Ok(leaving.into_iter().chain(self.changed()).collect())
+        Ok(leaving.into_iter().chain(self.change_event()).collect())
     }
 }
 

@@ -20,17 +20,17 @@ impl Registry {
     /// different hash.
     pub(super) fn hash_outcome(&mut self, command: &Command, outcome: &Outcome, events: &[Event]) {
         let mut hash = self.outcome_hash;
-        hash.add("accepted", self.applied.index);
+        hash.mix("accepted", self.applied.index);
 
         if let Outcome::Rollout { rollout, .. } = outcome {
-            hash.add("rollout", rollout.revision.0);
-            hash.add("live", rollout.is_live().into());
-            hash.add("step", rollout.position().map_or(u64::MAX, u64::from));
+            hash.mix("rollout", rollout.revision.0);
+            hash.mix("live", rollout.is_live().into());
+            hash.mix("step", rollout.position().map_or(u64::MAX, u64::from));
         }
 
         // Instances that are updated in place have no event of their own.
         match (command, outcome) {
-            (Command::SetStatus(request), _) => self.add_leased(&mut hash, &request.lease),
+            (Command::SetStatus(request), _) => self.mix_leased_instance(&mut hash, &request.lease),
             (Command::SyncInstances(request), _) => {
                 let service = self.service(&request.service);
                 for instance in request
@@ -38,7 +38,7 @@ impl Registry {
                     .iter()
                     .filter_map(|put| service?.instance(&put.id))
                 {
-                    add_instance(&mut hash, instance);
+                    mix_instance(&mut hash, instance);
                 }
             }
             (
@@ -47,7 +47,7 @@ impl Registry {
                     instance: Some(instance),
                     ..
                 },
-            ) => add_instance(&mut hash, instance),
+            ) => mix_instance(&mut hash, instance),
             _ => {}
         }
 
@@ -55,22 +55,22 @@ impl Registry {
             match event {
                 Event::ServiceChanged(name) => {
                     if let Some(service) = self.service(name) {
-                        add_route(&mut hash, service);
+                        mix_route(&mut hash, service);
                     }
                 }
-                Event::ServiceEnded(name, _) => hash.add(name.as_str(), 0),
-                Event::GroupRetiring { group, .. } => hash.add(group.as_str(), 0),
+                Event::ServiceEnded(name, _) => hash.mix(name.as_str(), 0),
+                Event::GroupRetiring { group, .. } => hash.mix(group.as_str(), 0),
                 Event::LeaseGranted { key, leaving, .. } | Event::LeaseLeaving { key, leaving } => {
-                    add_lease(&mut hash, if *leaving { "leaving" } else { "active" }, key);
-                    self.add_leased(&mut hash, key);
+                    mix_lease(&mut hash, if *leaving { "leaving" } else { "active" }, key);
+                    self.mix_leased_instance(&mut hash, key);
                 }
-                Event::LeaseSuspected { key, .. } => add_lease(&mut hash, "suspect", key),
-                Event::LeaseRevived { key } => add_lease(&mut hash, "revived", key),
-                Event::LeaseEnded { key } => add_lease(&mut hash, "ended", key),
+                Event::LeaseSuspected { key, .. } => mix_lease(&mut hash, "suspect", key),
+                Event::LeaseRevived { key } => mix_lease(&mut hash, "revived", key),
+                Event::LeaseEnded { key } => mix_lease(&mut hash, "ended", key),
                 Event::ClusterChanged(_) => {
-                    hash.add("revoked", self.revoked().len() as u64);
+                    hash.mix("revoked", self.revoked().len() as u64);
                     for identity in self.revoked().keys() {
-                        hash.add(identity.as_str(), 0);
+                        hash.mix(identity.as_str(), 0);
                     }
                 }
                 // These events are purely informational.
@@ -82,60 +82,60 @@ impl Registry {
         self.outcome_hash = hash;
     }
 
-    fn add_leased(&self, hash: &mut OutcomeHash, key: &LeaseKey) {
+    fn mix_leased_instance(&self, hash: &mut OutcomeHash, key: &LeaseKey) {
         if let Some(instance) = self.leased_instance(key) {
-            add_instance(hash, instance);
+            mix_instance(hash, instance);
         }
     }
 }
 
-fn add_instance(hash: &mut OutcomeHash, instance: &Instance) {
+fn mix_instance(hash: &mut OutcomeHash, instance: &Instance) {
     let status = match instance.declared_status {
         DeclaredStatus::Starting => "starting",
         DeclaredStatus::Ready => "ready",
         DeclaredStatus::Draining => "draining",
     };
-    hash.add(instance.id().as_str(), instance.capacity().into());
-    hash.add(status, instance.force_drained.into());
+    hash.mix(instance.id().as_str(), instance.capacity().into());
+    hash.mix(status, instance.force_drained.into());
 }
 
-fn add_lease(hash: &mut OutcomeHash, state: &str, key: &LeaseKey) {
-    hash.add(key.instance.as_str(), key.lease.0);
-    hash.add(state, 0);
+fn mix_lease(hash: &mut OutcomeHash, state: &str, key: &LeaseKey) {
+    hash.mix(key.instance.as_str(), key.lease.0);
+    hash.mix(state, 0);
 }
 
-fn add_route(hash: &mut OutcomeHash, service: &Service) {
-    hash.add(service.name().as_str(), service.route_revision().0);
-    hash.add("instances", service.instances().len() as u64);
+fn mix_route(hash: &mut OutcomeHash, service: &Service) {
+    hash.mix(service.name().as_str(), service.route_revision().0);
+    hash.mix("instances", service.instances().len() as u64);
 
     let Some(route) = service.route() else {
         return;
     };
     for (group, weight) in route.weights.iter() {
-        hash.add(group.as_str(), weight.into());
+        hash.mix(group.as_str(), weight.into());
     }
     for rule in route.rules.iter() {
-        hash.add(rule.group.as_str(), rule.fallback.into());
-        add_condition(hash, &rule.condition);
+        hash.mix(rule.group.as_str(), rule.fallback.into());
+        mix_condition(hash, &rule.condition);
     }
-    add_policy(hash, &route.policy);
+    mix_policy(hash, &route.policy);
 }
 
-fn add_condition(hash: &mut OutcomeHash, condition: &Condition) {
+fn mix_condition(hash: &mut OutcomeHash, condition: &Condition) {
     let (kind, name, value) = match condition {
         Condition::Header(name, value) => (0, name, Some(value)),
         Condition::Cookie(name, value) => (1, name, Some(value)),
         Condition::PathPrefix(prefix) => (2, prefix, None),
     };
-    hash.add(name, kind);
+    hash.mix(name, kind);
     match value {
-        Some(ValueMatch::Exact(text)) => hash.add(text, 0),
-        Some(ValueMatch::Prefix(text)) => hash.add(text, 1),
-        Some(ValueMatch::Present) | None => hash.add("", 2),
+        Some(ValueMatch::Exact(text)) => hash.mix(text, 0),
+        Some(ValueMatch::Prefix(text)) => hash.mix(text, 1),
+        Some(ValueMatch::Present) | None => hash.mix("", 2),
     }
 }
 
-fn add_policy(hash: &mut OutcomeHash, policy: &RoutePolicy) {
+fn mix_policy(hash: &mut OutcomeHash, policy: &RoutePolicy) {
     let fallback = match policy.fallback {
         FallbackPolicy::None => 0,
         FallbackPolicy::Standby => 1,
@@ -146,15 +146,15 @@ fn add_policy(hash: &mut OutcomeHash, policy: &RoutePolicy) {
         Balancing::RoundRobin => 1,
         Balancing::ConsistentHash => 2,
     };
-    hash.add("fallback", fallback);
-    hash.add("balancing", balancing);
-    hash.add("prefer zone", policy.prefer_zone.into());
-    hash.add("subset size", policy.subset_size.get().into());
-    hash.add("slow start", policy.slow_start.as_millis());
+    hash.mix("fallback", fallback);
+    hash.mix("balancing", balancing);
+    hash.mix("prefer zone", policy.prefer_zone.into());
+    hash.mix("subset size", policy.subset_size.get().into());
+    hash.mix("slow start", policy.slow_start.as_millis());
 
     let outliers = &policy.outliers;
-    hash.add("outliers disabled", outliers.disabled.into());
-    hash.add("failures", outliers.consecutive_failures.get().into());
-    hash.add("max ejected", outliers.max_ejected_percent.get().into());
-    hash.add("base ejection", outliers.base_ejection.as_millis());
+    hash.mix("outliers disabled", outliers.disabled.into());
+    hash.mix("failures", outliers.consecutive_failures.get().into());
+    hash.mix("max ejected", outliers.max_ejected_percent.get().into());
+    hash.mix("base ejection", outliers.base_ejection.as_millis());
 }

@@ -55,7 +55,7 @@ impl Registry {
         }
 
         let (service, addresses) = self.service_or_new(&request.service);
-        let attributes = service.share(
+        let attributes = service.share_attributes(
             &request.instance.id,
             SharedAttributes::new(&request.instance, request.ttl),
         );
@@ -75,7 +75,7 @@ impl Registry {
 
         reconcile_route(service, at.revision(), request, &instances);
         service.revision = at.revision();
-        let changed = service.changed();
+        let changed = service.change_event();
 
         let (suspect, trusted) =
             self.claim_addresses(&request.service, &instances, shared_addresses);
@@ -93,7 +93,7 @@ impl Registry {
         // Displaced instances that are already SUSPECT are removed immediately. That can emit a
         // second `ServiceChanged` for the same service, so deduplicate the events.
         if !suspect.is_empty() {
-            events.extend(self.remove_reused(at, request.at, &suspect));
+            events.extend(self.remove_displaced(at, request.at, &suspect));
             events = dedup_service_events(events);
         }
 
@@ -155,14 +155,14 @@ impl Registry {
         let mut revision = Revision::default();
         if let Some(service) = self.service_mut(&key.service) {
             if !unchanged {
-                events.extend(service.edit(&key.instance, |instance| {
+                events.extend(service.edit_instance(&key.instance, |instance| {
                     instance.declared_status = request.status;
                     instance.record_status(request.at, Some(&request.reason));
                     instance.status_sequence = request.sequence.max(instance.status_sequence);
                 }));
                 create_route(service, at.revision(), &key.instance, request.at);
                 service.revision = at.revision();
-                events.extend(service.changed());
+                events.extend(service.change_event());
             }
             revision = service.revision;
         }
@@ -196,7 +196,7 @@ impl Registry {
                 revision: at.revision(),
                 existed: true,
             },
-            events: self.remove(at, request.at, kind, &key.service, &[&key.instance]),
+            events: self.remove_instances(at, request.at, kind, &key.service, &[&key.instance]),
         }
     }
 
@@ -208,7 +208,7 @@ impl Registry {
 
     /// Removes instances from a service, then cleans up the groups and service if they're now
     /// unused.
-    pub(crate) fn remove(
+    pub(crate) fn remove_instances(
         &mut self,
         at: Position,
         time: Timestamp,
@@ -243,7 +243,7 @@ impl Registry {
         })));
 
         service.revision = at.revision();
-        events.extend(service.changed());
+        events.extend(service.change_event());
         self.newest_ended_lease = newest_ended_lease;
         self.remove_if_ended(name);
         events
@@ -489,7 +489,11 @@ pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId,
 
 impl Service {
     /// Builds a new instance's attributes, sharing memory with an instance that has a nearby ID.
-    pub(super) fn share(&self, id: &InstanceId, attributes: SharedAttributes) -> Attributes {
+    pub(super) fn share_attributes(
+        &self,
+        id: &InstanceId,
+        attributes: SharedAttributes,
+    ) -> Attributes {
         let position = self
             .instances
             .partition_point(|instance| instance.id() < id);

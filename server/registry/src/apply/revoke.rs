@@ -53,14 +53,14 @@ impl Registry {
         let changed = !identities.is_empty();
 
         let mut removed = Vec::new();
-        let mut replaced = Vec::new();
+        let mut evicted = Vec::new();
         if !*restore {
-            removed = self.registered_by(&identities);
-            replaced = self.check_revocation(&identities, &removed, change)?;
+            removed = self.leases_registered_by(&identities);
+            evicted = self.check_revocation(&identities, &removed, change)?;
         }
 
         let mut events = Vec::with_capacity(identities.len());
-        for identity in &replaced {
+        for identity in &evicted {
             events.push(self.restore_identity(at, identity, change));
         }
         for identity in identities {
@@ -75,7 +75,7 @@ impl Registry {
         for leases in removed.chunk_by(|a, b| a.service == b.service) {
             let ids: Vec<&InstanceId> = leases.iter().map(|key| &key.instance).collect();
             let kind = InstanceChangeKind::Revoked(change.author.identity.clone());
-            events.extend(self.remove(at, change.at, kind, &leases[0].service, &ids));
+            events.extend(self.remove_instances(at, change.at, kind, &leases[0].service, &ids));
         }
 
         Ok(Output {
@@ -85,14 +85,14 @@ impl Registry {
     }
 
     fn revoke_identity(&mut self, at: Position, identity: &Identity, change: &Change) -> Event {
-        let record = self.record_at(at, format!("revoke {identity}"), change);
+        let record = self.record_cluster_change(at, format!("revoke {identity}"), change);
         let revoked = &mut Arc::make_mut(&mut self.cluster).revoked;
         revoked.insert(identity.clone(), Arc::clone(&record));
         Event::ClusterChanged(record)
     }
 
     fn restore_identity(&mut self, at: Position, identity: &Identity, change: &Change) -> Event {
-        let record = self.record_at(at, format!("restore {identity}"), change);
+        let record = self.record_cluster_change(at, format!("restore {identity}"), change);
         Arc::make_mut(&mut self.cluster).revoked.remove(identity);
         Event::ClusterChanged(record)
     }
@@ -136,10 +136,10 @@ impl Registry {
             self.check_identity(author).is_err()
                 || identities.iter().any(|identity| has_name(author, identity))
         };
-        let mut replaced: Vec<_> = revoked.iter().filter(has_revoked_author).collect();
-        replaced.sort_by_key(|(_, change)| Reverse(change.revision));
-        replaced.truncate(excess);
-        if replaced.len() < excess {
+        let mut evicted: Vec<_> = revoked.iter().filter(has_revoked_author).collect();
+        evicted.sort_by_key(|(_, change)| Reverse(change.revision));
+        evicted.truncate(excess);
+        if evicted.len() < excess {
             return Err(Rejection::Full {
                 description: "the number of revoked identities".to_owned(),
                 limit: REVOKED_MAX as u64,
@@ -148,14 +148,14 @@ impl Registry {
             });
         }
 
-        Ok(replaced
+        Ok(evicted
             .into_iter()
             .map(|(identity, _)| identity.clone())
             .collect())
     }
 
     /// Returns the leases registered by these identities, sorted by service.
-    fn registered_by(&self, identities: &BTreeSet<&Identity>) -> Vec<LeaseKey> {
+    fn leases_registered_by(&self, identities: &BTreeSet<&Identity>) -> Vec<LeaseKey> {
         let is_owned = |instance: &&Arc<Instance>| {
             let owner = instance.registered_by();
             identities.iter().any(|identity| has_name(owner, identity))

@@ -22,7 +22,7 @@ use crate::model::name::{GroupName, ServiceName};
 use crate::model::notice::{NextStep, Notice, Verb};
 use crate::model::rejection::{Rejection, RollbackBlocked, TooFewReady};
 use crate::model::revision::Revision;
-use crate::model::route::{Route, shares};
+use crate::model::route::{Route, format_weights};
 use crate::model::service::{NewRoute, Service};
 use crate::model::state::Registry;
 
@@ -48,7 +48,7 @@ impl Registry {
         name: &ServiceName,
     ) -> BTreeMap<GroupName, Option<TooFewReady>> {
         let mut candidates = BTreeMap::new();
-        let Ok((service, current)) = self.current(name, None) else {
+        let Ok((service, current)) = self.service_and_route(name, None) else {
             return candidates;
         };
         if service.groups().count() < 2 {
@@ -108,7 +108,7 @@ pub(crate) fn plan(
 
     let mut rolled_back = Vec::new();
     let mut named_group = None;
-    let mut earlier = match &request.undo {
+    let mut restored_route = match &request.undo {
         Undo::Group(group) => {
             rolled_back = groups_to_roll_back(service, group.as_ref());
             named_group = group.as_ref();
@@ -117,7 +117,7 @@ pub(crate) fn plan(
             }
 
             let has_rules = named_group.is_some_and(|name| current.rules.targets(name));
-            match already_undone(service, current, named_group) {
+            match already_undone_notice(service, current, named_group) {
                 None => without_group(service, current, named_group, force)?,
                 Some(notice) if rolled_back.is_empty() && !has_rules => {
                     return Ok(RoutePlan {
@@ -135,38 +135,42 @@ pub(crate) fn plan(
         Undo::Since(revision) => at_revision(service, *revision)?,
     };
 
-    let route = earlier.route;
+    let route = restored_route.route;
     // Unless forced, a rollback must leave traffic with somewhere to go.
     let is_failover = fails_over(service, &route, &rolled_back);
     let has_destination = has_usable_instance(&route, &tallies) || is_failover;
     if !force && route.weights != current.weights && !has_destination {
-        return Err(none_ready(service, current, &route));
+        return Err(none_ready_rejection(service, current, &route));
     }
 
     // An unchanged route adds no load, so only warn about groups with no ready instances.
     let min_ready = (*route == *current).then_some(1);
-    earlier.warnings.extend(shortages(&route, min_ready));
+    restored_route.warnings.extend(shortages(&route, min_ready));
     // If there are usable instances but none is READY, they must all be SUSPECT.
     if has_usable_instance(&route, &tallies)
         && check_ready(service, current, &route, &rolled_back).is_err()
     {
-        earlier.warnings.push(suspect_warning(service, &route));
+        restored_route
+            .warnings
+            .push(suspect_warning(service, &route));
     }
     if is_failover {
-        earlier.warnings.push(failover_warning(service, &route));
+        restored_route
+            .warnings
+            .push(failover_warning(service, &route));
     }
 
     // Remove the rolled-back groups' rules, which would otherwise keep sending them traffic.
     let should_keep = |name: &GroupName| Some(name) != named_group && !rolled_back.contains(name);
-    let route = Arc::new(route.keep_rules(should_keep));
+    let route = Arc::new(route.filter_rules(should_keep));
     Ok(RoutePlan {
         new: Some(NewRoute {
             route,
             kind: ChangeKind::Rollback,
-            restored: earlier.origin,
+            restored: restored_route.origin,
         }),
         rolled_back,
-        warnings: earlier.warnings,
+        warnings: restored_route.warnings,
     })
 }
 
@@ -175,7 +179,7 @@ fn suspect_warning(service: &Service, route: &Route) -> Notice {
     let text = format!(
         "the instances in {} are suspect. If they're down, requests will fail or fall back to \
          other groups, including dark ones",
-        list(groups(route).iter()),
+        format_groups(groups(route).iter()),
     );
     let status = NextStep::new("To check their status", Verb::Status).service(service.name());
     Notice::new(text, status)
@@ -185,7 +189,7 @@ fn suspect_warning(service: &Service, route: &Route) -> Notice {
 fn failover_warning(service: &Service, route: &Route) -> Notice {
     let text = format!(
         "traffic will fail over to another region until {} has a ready instance",
-        list(groups(route).iter()),
+        format_groups(groups(route).iter()),
     );
     let status = NextStep::new("To check progress", Verb::Status).service(service.name());
     Notice::new(text, status)
@@ -205,7 +209,9 @@ fn groups_to_roll_back(service: &Service, group: Option<&GroupName>) -> Vec<Grou
         Some(_) => None,
         None => service.last_raise.as_ref().filter(|last| !last.is_return),
     };
-    let raised = last_raise.into_iter().flat_map(|last| last.change.raised());
+    let raised = last_raise
+        .into_iter()
+        .flat_map(|last| last.change.raised_groups());
     let can_be_marked = |name: &&GroupName| {
         let state = service.group_state(name);
         matches!(
@@ -229,7 +235,7 @@ fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> Res
         let text = format!(
             "{} had no weight, so the weights are unchanged. It's now marked as rolled back and \
              won't receive traffic without --retry",
-            list(groups.iter())
+            format_groups(groups.iter())
         );
         warnings.push(Notice::from(text));
     }
@@ -279,12 +285,16 @@ fn check_no_newer_rule(
 }
 
 /// Returns a notice if the group to roll back already has no weight.
-fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>) -> Option<Notice> {
+fn already_undone_notice(
+    service: &Service,
+    current: &Route,
+    group: Option<&GroupName>,
+) -> Option<Notice> {
     let (groups, undone_by) = match group {
         None => {
             let last = service.last_raise.as_ref()?;
             let undone_by = last.undone_by.as_ref()?;
-            (list(last.change.raised()), Some(undone_by))
+            (format_groups(last.change.raised_groups()), Some(undone_by))
         }
         Some(group) if current.weights.get(group) > 0 => return None,
         Some(group) => {
@@ -319,7 +329,7 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
     let text = format!(
         "nothing to change: {name} {groups} already receives no traffic{since}{standby_note}. \
          The weights are {}",
-        shares(&current.weights)
+        format_weights(&current.weights)
     );
     Some(Notice { text, next_steps })
 }
@@ -341,14 +351,14 @@ fn change_that_emptied<'a>(
 
     if let Some(last) = &service.last_raise
         && last.undone_by.is_some()
-        && last.change.raised().any(|name| name == group)
+        && last.change.raised_groups().any(|name| name == group)
     {
         return last.undone_by.as_ref();
     }
 
     service
         .history()
-        .find(|change| change.emptied().any(|name| name == group))
+        .find(|change| change.emptied_groups().any(|name| name == group))
 }
 
 /// Computes the route without `group`, which defaults to the most recently raised groups.
@@ -372,11 +382,11 @@ fn without_group(
         (None, Some(last)) if last.is_return => {
             return reject(RollbackBlocked::Returned {
                 service: name(),
-                groups: last.change.raised().cloned().collect(),
+                groups: last.change.raised_groups().cloned().collect(),
                 change: last.change.to_string(),
             });
         }
-        (None, Some(last)) => (Some(&*last.change), last.change.raised().collect()),
+        (None, Some(last)) => (Some(&*last.change), last.change.raised_groups().collect()),
     };
 
     route_without(service, current, raise, &excluded, force).or_else(reject)
@@ -442,7 +452,7 @@ fn rollback_choices(service: &Service, current: &Route, may_force: bool) -> Vec<
             None => Verb::ForceRollback,
         };
 
-        let weights = shares(&route.weights);
+        let weights = format_weights(&route.weights);
         let mut groups = route
             .weights
             .iter()
@@ -499,10 +509,10 @@ pub(crate) fn check_ready(
     {
         return Ok(());
     }
-    Err(none_ready(service, current, new))
+    Err(none_ready_rejection(service, current, new))
 }
 
-fn none_ready(service: &Service, current: &Route, new: &Route) -> Rejection {
+fn none_ready_rejection(service: &Service, current: &Route, new: &Route) -> Rejection {
     let cause = RollbackBlocked::NoneReady {
         service: service.name().clone(),
         groups: groups(new),
@@ -515,7 +525,7 @@ fn groups(route: &Route) -> Vec<GroupName> {
     route.weights.iter().map(|(name, _)| name.clone()).collect()
 }
 
-fn list<'a>(groups: impl Iterator<Item = &'a GroupName>) -> String {
+fn format_groups<'a>(groups: impl Iterator<Item = &'a GroupName>) -> String {
     let names: Vec<&str> = groups.map(GroupName::as_str).collect();
     names.join(", ")
 }

@@ -80,7 +80,7 @@ impl Registry {
         for canary in &rollout.canaries {
             let planned = self.plan_roll_back(canary, false)?;
             if let Some(new) = planned.new {
-                let (service, current) = self.current(&canary.service, None)?;
+                let (service, current) = self.service_and_route(&canary.service, None)?;
                 rollback::check_ready(service, current, &new.route, &planned.rolled_back)?;
             }
         }
@@ -114,17 +114,17 @@ impl Registry {
     /// latest rollout.
     pub fn has_controls_available(&self, rollout: &Rollout) -> bool {
         rollout.canaries.iter().all(|canary| {
-            let Ok((service, route)) = self.current(&canary.service, None) else {
+            let Ok((service, route)) = self.service_and_route(&canary.service, None) else {
                 return false;
             };
 
-            let runs = |name| {
+            let is_running = |name| {
                 service
                     .group(name)
                     .is_some_and(|group| group.instances > 0 && !group.retiring)
             };
             let newest = self.rollouts.for_service(&canary.service).next();
-            canary.controls.iter().all(runs)
+            canary.controls.iter().all(is_running)
                 && route.policy.fallback != FallbackPolicy::None
                 && newest.is_some_and(|newest| newest.id == rollout.id)
         })
@@ -203,7 +203,7 @@ impl Registry {
         finding: Finding,
         change: &Change,
     ) -> Output<RouteUpdate> {
-        let mut output = self.no_change(at);
+        let mut output = self.unchanged_output(at);
         if state == rollout.state {
             rollout.finding = finding;
         } else {
@@ -225,8 +225,13 @@ impl Registry {
     }
 
     /// Stores the updated rollout and wraps it in an outcome.
-    fn finish(&mut self, at: Position, rollout: Rollout, output: Output<RouteUpdate>) -> Output {
-        let rollout = self.store(at, rollout);
+    fn store_with_outcome(
+        &mut self,
+        at: Position,
+        rollout: Rollout,
+        output: Output<RouteUpdate>,
+    ) -> Output {
+        let rollout = self.store_rollout(at, rollout);
         output.map(|routed| Outcome::Rollout {
             rollout,
             joined: false,
@@ -235,9 +240,9 @@ impl Registry {
     }
 
     /// Stores a rollout at a new revision, queuing a notification if one is due.
-    fn store(&mut self, at: Position, mut rollout: Rollout) -> Arc<Rollout> {
+    fn store_rollout(&mut self, at: Position, mut rollout: Rollout) -> Arc<Rollout> {
         rollout.revision = at.revision();
-        rollout.notify(self.rollouts.get(rollout.id).map(Arc::as_ref));
+        rollout.queue_transition_notification(self.rollouts.get(rollout.id).map(Arc::as_ref));
 
         let rollout = Arc::new(rollout);
         self.rollouts.store(Arc::clone(&rollout));
@@ -262,7 +267,7 @@ impl Registry {
         share: u32,
         change: &Change,
     ) -> Result<RoutePlan, Rejection> {
-        let (service, current) = self.current(&canary.service, None)?;
+        let (service, current) = self.service_and_route(&canary.service, None)?;
         let group = canary.group.clone();
         let target = match share {
             WHOLE => Target::SwitchTo(group),
@@ -303,8 +308,9 @@ impl Registry {
         };
         let mut planned = shift::plan(service, current, &request, &change)?;
 
-        // A step back from 100% is a partial rollback. Recorded as a shift, it would look like a
-        // deploy of the controls, and a later `trimtab rollback` would try to undo that instead.
+        // A step back from 100% is a partial rollback. If it were recorded as a shift, it would
+        // look like a deploy of the controls, and a later `trimtab rollback` would try to roll back
+        // the controls instead of the canary.
         if let (Target::Weights(_), Some(new)) = (&request.target, &mut planned.new) {
             new.kind = ChangeKind::Rollback;
         }
@@ -317,7 +323,7 @@ impl Registry {
             undo: Undo::Group(Some(canary.group.clone())),
             expected: None,
         };
-        match self.current(&canary.service, None) {
+        match self.service_and_route(&canary.service, None) {
             Ok((service, current)) if service.group(&canary.group).is_some() => {
                 rollback::plan(service, current, &request, force)
             }
@@ -347,7 +353,7 @@ impl Registry {
     }
 
     /// Returns the output for a command that doesn't change any routes.
-    fn no_change(&mut self, at: Position) -> Output<RouteUpdate> {
+    fn unchanged_output(&mut self, at: Position) -> Output<RouteUpdate> {
         self.commit(at, &[], Vec::new(), &Change::default())
     }
 

@@ -21,7 +21,8 @@ use crate::model::validation_error::Invalid;
 
 impl Registry {
     pub(crate) fn shift(&mut self, at: Position, request: &Shift) -> Result<Output, Rejection> {
-        let names = unique(request.shifts.iter().map(|shift| &shift.service), "shifts")?;
+        let names =
+            check_service_list(request.shifts.iter().map(|shift| &shift.service), "shifts")?;
         let change = &request.change;
         let operations: Vec<_> = request
             .shifts
@@ -54,7 +55,7 @@ impl Registry {
         let mut restored = Vec::new();
         for service_shift in &request.shifts {
             let (service, current) =
-                self.current(&service_shift.service, service_shift.expected)?;
+                self.service_and_route(&service_shift.service, service_shift.expected)?;
             self.check_shift_in_rollout(service_shift)?;
 
             // With `retry`, cancel the target groups' teardowns where possible.
@@ -88,7 +89,7 @@ impl Registry {
         at: Position,
         request: &Rollback,
     ) -> Result<Output, Rejection> {
-        let names = unique(
+        let names = check_service_list(
             request.targets.iter().map(|target| &target.service),
             "targets",
         )?;
@@ -118,7 +119,7 @@ impl Registry {
         let change = &request.change;
         let mut plans = Vec::with_capacity(names.len());
         for target in &request.targets {
-            let (service, current) = self.current(&target.service, target.expected)?;
+            let (service, current) = self.service_and_route(&target.service, target.expected)?;
             let target = self.rollback_target(target);
             let plan = rollback::plan(service, current, &target, change.force)?;
             if !change.force
@@ -143,7 +144,7 @@ impl Registry {
     }
 
     /// Returns a service and its route, checking the route revision against `expected` if set.
-    pub(crate) fn current(
+    pub(crate) fn service_and_route(
         &self,
         name: &ServiceName,
         expected: Option<Revision>,
@@ -171,7 +172,10 @@ impl Registry {
         let changes: Vec<Arc<RouteChange>> = services().filter_map(original_change).collect();
 
         let (revision, effect) = if changes.is_empty() {
-            (self.newest_route(names.iter().copied()), Effect::Unchanged)
+            (
+                self.newest_route_revision(names.iter().copied()),
+                Effect::Unchanged,
+            )
         } else {
             (earlier.revision, Effect::Replayed)
         };
@@ -182,7 +186,7 @@ impl Registry {
                 .warnings
                 .iter()
                 .cloned()
-                .chain(services().filter_map(|service| service.replaced_since(earlier)))
+                .chain(services().filter_map(|service| service.superseded_warning(earlier)))
                 .collect(),
             effect,
         }
@@ -239,7 +243,7 @@ impl Registry {
         }
 
         let routed = RouteUpdate {
-            revision: self.newest_route(names.iter().copied()),
+            revision: self.newest_route_revision(names.iter().copied()),
             effect: if changes.is_empty() {
                 Effect::Unchanged
             } else {
@@ -255,7 +259,7 @@ impl Registry {
     }
 
     /// Returns the latest route revision among the given services.
-    pub(crate) fn newest_route<'a>(
+    pub(crate) fn newest_route_revision<'a>(
         &self,
         names: impl IntoIterator<Item = &'a ServiceName>,
     ) -> Revision {
@@ -288,7 +292,7 @@ pub(crate) fn check_expected_revision(
 }
 
 /// Checks that a request lists 1 to [`SERVICES_PER_CHANGE_MAX`] services, with no duplicates.
-pub(crate) fn unique<'a>(
+pub(crate) fn check_service_list<'a>(
     names: impl ExactSizeIterator<Item = &'a ServiceName>,
     field: &str,
 ) -> Result<Vec<&'a ServiceName>, Invalid> {

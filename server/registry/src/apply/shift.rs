@@ -10,7 +10,7 @@ use crate::model::history::ChangeKind;
 use crate::model::name::GroupName;
 use crate::model::notice::Notice;
 use crate::model::rejection::{Missing, Rejection, percent};
-use crate::model::route::{BasisPoints, Route, Weights, even_share};
+use crate::model::route::{BasisPoints, Route, Weights, capped_proportional_share};
 use crate::model::rule::Rule;
 use crate::model::service::{NewRoute, Service};
 
@@ -37,10 +37,12 @@ pub(crate) fn plan(
     check_groups(service, &request.target, change.retry)?;
 
     let (weights, kind) = resolve(service, current, &request.target, &service.tally())?;
-    let lost = rounding_warnings(current, &weights, &request.target);
+    let warnings_from_rounding = rounding_warnings(current, &weights, &request.target);
 
     let mut planned = plan_weights(service, current, request, change, (weights, kind))?;
-    planned.warnings.extend(lost.into_iter().map(Notice::from));
+    planned
+        .warnings
+        .extend(warnings_from_rounding.into_iter().map(Notice::from));
     Ok(planned)
 }
 
@@ -56,7 +58,7 @@ pub(super) fn plan_weights(
     let route = Route {
         policy: request.policy.unwrap_or(current.policy),
         rules: request.rules.as_ref().unwrap_or(&current.rules).clone(),
-        ..current.next(weights)
+        ..current.with_weights(weights)
     };
     let kind = match kind {
         ChangeKind::Policy if route.rules != current.rules => ChangeKind::Rules,
@@ -66,7 +68,7 @@ pub(super) fn plan_weights(
     let mut warnings = Vec::new();
     for rule in route.rules.except(&current.rules) {
         warnings.extend(check_rule(service, rule, &tallies, change)?);
-        warnings.extend(suspends_rollback(service, &rule.group));
+        warnings.extend(suspended_rollback_warning(service, &rule.group));
     }
 
     let is_same = route.is_equivalent(current);
@@ -169,7 +171,7 @@ fn check_rule(
 /// Warns if a new rule targets a rolled-back group.
 ///
 /// The rule suspends the rollback, which makes the group eligible for fallback traffic too.
-fn suspends_rollback(service: &Service, group: &GroupName) -> Option<String> {
+fn suspended_rollback_warning(service: &Service, group: &GroupName) -> Option<String> {
     service.group(group)?.rolled_back_by.as_ref()?;
     Some(format!(
         "group {group} was rolled back, but can receive fallback traffic while a rule targets it"
@@ -196,7 +198,7 @@ pub(super) fn resolve(
             let share = match share {
                 Share::BasisPoints(share) => *share,
                 Share::Even => {
-                    even_canary_share(current, group, tallies).map_err(no_other_group)?
+                    proportional_canary_share(current, group, tallies).map_err(no_other_group)?
                 }
             };
             let Some(weights) = current.weights.with_share(group, share) else {
@@ -212,7 +214,7 @@ pub(super) fn resolve(
 ///
 /// Fails with `true` if the other weighted groups have no ready capacity, or `false` if there
 /// aren't any.
-fn even_canary_share(
+fn proportional_canary_share(
     current: &Route,
     group: &GroupName,
     tallies: &BTreeMap<GroupName, Tally>,
@@ -223,7 +225,7 @@ fn even_canary_share(
     if capacity == 0 {
         return Err(others().next().is_some());
     }
-    Ok(even_share(ready(group), capacity))
+    Ok(capped_proportional_share(ready(group), capacity))
 }
 
 /// Warns about groups whose share rounds down to 0 when making room for a canary.

@@ -39,17 +39,17 @@ impl Registry {
 
         // Links don't own services, so they can't claim one or restore its route.
         let is_owner = !request.source.is_link();
-        let mut changed = is_owner && self.claim(at, request, &mut events);
+        let mut changed = is_owner && self.claim_service(at, request, &mut events);
 
         // Add before removing. A retiring group is deleted with its last instance, so replacing all
         // of its instances in the opposite order would recreate the group and lose its teardown.
         let mut added = Vec::new();
         let mut rejected = Vec::new();
         for instance in &request.put {
-            match self.put(at.revision(), request, instance, &mut events) {
+            match self.put_instance(at.revision(), request, instance, &mut events) {
                 Ok(new) => {
                     added.extend(new);
-                    if let Some(exit) = self.new_exit(name, instance) {
+                    if let Some(exit) = self.unrecorded_exit(name, instance) {
                         self.record_restart(name, &instance.id, exit);
                         changed = true;
                     }
@@ -83,7 +83,7 @@ impl Registry {
         let service = self.service(name);
         let revision = service.map_or(Revision::default(), Service::revision);
         if revision == at.revision() {
-            events.extend(service.and_then(Service::changed));
+            events.extend(service.and_then(Service::change_event));
         }
         changed |= revision == at.revision() || !events.is_empty();
 
@@ -118,7 +118,7 @@ impl Registry {
         };
 
         if let Some(known) = &request.known {
-            restore(service, at.revision(), request, known, events);
+            restore_service(service, at.revision(), request, known, events);
         }
 
         for instance in &request.put {
@@ -150,7 +150,7 @@ impl Registry {
         if let Some(service) = self.service_mut(name) {
             service.address_reuse = at.revision();
         }
-        self.remove(at, time, kind, name, &ids.iter().collect::<Vec<_>>())
+        self.remove_instances(at, time, kind, name, &ids.iter().collect::<Vec<_>>())
     }
 
     /// Filters `ids` down to registered instances that match `is_wanted`.
@@ -171,7 +171,12 @@ impl Registry {
     /// data loss.
     ///
     /// Returns whether any namespace was added.
-    fn claim(&mut self, at: Position, request: &SyncInstances, events: &mut Vec<Event>) -> bool {
+    fn claim_service(
+        &mut self,
+        at: Position,
+        request: &SyncInstances,
+        events: &mut Vec<Event>,
+    ) -> bool {
         let name = &request.service;
         let Some(oldest) = request.put.first() else {
             return false;
@@ -180,7 +185,7 @@ impl Registry {
         let is_unclaimed = self.is_unclaimed(name);
         let was_lost = |known: &KnownService| {
             let is_recovered = |service| was_recovered_from(service, request.at, &known.route);
-            self.service(name).is_some_and(is_recovered) && !self.is_allowed_confirmed(name)
+            self.service(name).is_some_and(is_recovered) && !self.is_allowlist_confirmed(name)
         };
         let namespaces = match request.known.as_deref() {
             Some(known) if is_unclaimed || was_lost(known) => known.namespaces.as_slice(),
@@ -189,7 +194,10 @@ impl Registry {
         };
 
         let mut is_new = false;
-        for from in namespaces.iter().map(|namespace| request.from(namespace)) {
+        for from in namespaces
+            .iter()
+            .map(|namespace| request.qualify_namespace(namespace))
+        {
             // If a limit is reached, skip the namespace. Its instances are rejected later.
             if self.allow(name, &from) != Ok(true) {
                 continue;
@@ -206,7 +214,7 @@ impl Registry {
                 change.author.identity = request.identity.clone();
                 let description =
                     format!("allow {from} in service {name} (recovered after data loss)");
-                events.push(Event::ClusterChanged(self.record_at(
+                events.push(Event::ClusterChanged(self.record_cluster_change(
                     at,
                     description,
                     &change,
@@ -240,14 +248,14 @@ impl Registry {
     }
 
     /// Adds or updates an instance, returning it if it's new to its group.
-    fn put(
+    fn put_instance(
         &mut self,
         at: Revision,
         request: &SyncInstances,
         new: &SyncedInstance,
         events: &mut Vec<Event>,
     ) -> Result<Option<Arc<Instance>>, Rejection> {
-        let from = request.from(&new.namespace);
+        let from = request.qualify_namespace(&new.namespace);
         if !self.allowed_in(&request.service).contains(&from) {
             let service = request.service.clone();
             return Err(Rejection::NamespaceNotAllowed { service, from });
@@ -259,7 +267,7 @@ impl Registry {
                 self.check_service_limit()?;
                 None
             }
-            Some(service) if request.is_registered(service, new) => return Ok(None),
+            Some(service) if request.is_up_to_date(service, new) => return Ok(None),
             Some(service) => {
                 let old = service.instance(&new.id);
                 if old.is_some_and(|old| !old.is_from_source(&request.source)) {
@@ -280,12 +288,12 @@ impl Registry {
 
         service.revision = at;
         record_rolling_update(service, at, request, new);
-        Ok(replace(service, at, request, new, events))
+        Ok(upsert_instance(service, at, request, new, events))
     }
 }
 
 impl SyncInstances {
-    fn from(&self, namespace: &Namespace) -> SourceNamespace {
+    fn qualify_namespace(&self, namespace: &Namespace) -> SourceNamespace {
         SourceNamespace {
             source: self.source.clone(),
             namespace: namespace.clone(),
@@ -303,17 +311,17 @@ impl SyncInstances {
             may_take_address: false,
             registered_by: self.identity.clone(),
             origin: Some(Arc::new(Origin {
-                from: self.from(&instance.namespace),
+                from: self.qualify_namespace(&instance.namespace),
                 workload: instance.workload.clone(),
             })),
         }
     }
 
     /// Returns whether `instance` is already registered and up to date.
-    fn is_registered(&self, service: &Service, instance: &SyncedInstance) -> bool {
+    fn is_up_to_date(&self, service: &Service, instance: &SyncedInstance) -> bool {
         service.instance(&instance.id).is_some_and(|old| {
             old.address == instance.address
-                && (old.declared_status, old.suspect_since().is_some()) == status(instance)
+                && (old.declared_status, old.suspect_since().is_some()) == split_status(instance)
                 && old
                     .not_ready
                     .as_ref()
@@ -324,7 +332,7 @@ impl SyncInstances {
 }
 
 /// Splits a synced status into a declared status and a SUSPECT flag.
-fn status(instance: &SyncedInstance) -> (DeclaredStatus, bool) {
+fn split_status(instance: &SyncedInstance) -> (DeclaredStatus, bool) {
     match instance.status {
         Status::Draining => (DeclaredStatus::Draining, false),
         Status::Starting => (DeclaredStatus::Starting, false),
@@ -351,7 +359,7 @@ fn record_rolling_update(
     }
 
     let origin = Origin {
-        from: request.from(&new.namespace),
+        from: request.qualify_namespace(&new.namespace),
         workload: new.workload.clone(),
     };
     let others = || {
@@ -377,18 +385,18 @@ fn record_rolling_update(
 }
 
 /// Inserts or replaces an instance, returning it if it's new to its group.
-fn replace(
+fn upsert_instance(
     service: &mut Service,
     at: Revision,
     request: &SyncInstances,
     new: &SyncedInstance,
     events: &mut Vec<Event>,
 ) -> Option<Arc<Instance>> {
-    let (status, is_suspect) = status(new);
+    let (status, is_suspect) = split_status(new);
     let is_torn_down = service
         .group(&new.group)
         .is_some_and(|group| group.retiring);
-    let attributes = service.share(&new.id, request.attributes(new));
+    let attributes = service.share_attributes(&new.id, request.attributes(new));
 
     let before = service.remove_instance(&new.id, request.at);
     // An update within a group preserves the lease, capacity override and status timestamps. An
@@ -442,7 +450,7 @@ fn status_event(name: &ServiceName, at: Revision, old: &Instance, new: &Instance
 }
 
 /// Restores a service's route and in-progress teardowns after data loss.
-fn restore(
+fn restore_service(
     service: &mut Service,
     at: Revision,
     request: &SyncInstances,

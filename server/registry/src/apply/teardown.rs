@@ -61,7 +61,7 @@ impl Registry {
                 groups,
                 mut warnings,
             } = select(service, request);
-            warnings.extend(service.replaced_since(earlier));
+            warnings.extend(service.superseded_warning(earlier));
 
             let mut instances = 0;
             for name in &groups {
@@ -205,11 +205,11 @@ impl Registry {
             events.push(Event::ServiceEnded(name, at.revision()));
 
             let description = format!("end service {}", request.service);
-            let record = self.record_at(at, description, &request.change);
+            let record = self.record_cluster_change(at, description, &request.change);
             events.push(Event::ClusterChanged(record));
         } else {
             service.revision = at.revision();
-            events.extend(service.changed());
+            events.extend(service.change_event());
         }
 
         self.remove_if_ended(&request.service);
@@ -240,7 +240,7 @@ impl Service {
                 .filter(|instance| instance.group() == *name)
             {
                 // Synced instances have no leases, so the returned lease event can be ignored.
-                service.edit(instance.id(), |instance| instance.is_torn_down = false);
+                service.edit_instance(instance.id(), |instance| instance.is_torn_down = false);
             }
         }
         restored
@@ -255,7 +255,7 @@ impl Service {
             .collect();
 
         let drain = |id: &InstanceId| {
-            self.edit(id, |instance| {
+            self.edit_instance(id, |instance| {
                 instance.is_torn_down = true;
             })
         };
@@ -313,7 +313,7 @@ fn remove_rules(service: &mut Service, at: Position, groups: &[GroupName], chang
     };
 
     let new = NewRoute {
-        route: Arc::new(route.keep_rules(|name| !groups.contains(name))),
+        route: Arc::new(route.filter_rules(|name| !groups.contains(name))),
         kind: ChangeKind::Rules,
         restored: None,
     };

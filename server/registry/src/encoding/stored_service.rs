@@ -246,7 +246,7 @@ fn check_groups(service: &Service) -> Result<(), Inconsistency> {
         }
     }
 
-    if !routes(service).all(|route| route.has_valid_bucket_order()) {
+    if !referenced_routes(service).all(|route| route.has_valid_bucket_order()) {
         return Err(Inconsistency::BucketOrder);
     }
 
@@ -300,7 +300,7 @@ fn check_limits(service: &Service) -> Result<(), Inconsistency> {
 }
 
 /// Returns every route change that the service references, including those outside its history.
-fn changes(service: &Service) -> impl Iterator<Item = &Arc<RouteChange>> {
+fn referenced_changes(service: &Service) -> impl Iterator<Item = &Arc<RouteChange>> {
     let in_groups = service
         .groups
         .values()
@@ -319,8 +319,9 @@ fn changes(service: &Service) -> impl Iterator<Item = &Arc<RouteChange>> {
 }
 
 /// Returns the current route and every route that a rollback could restore.
-fn routes(service: &Service) -> impl Iterator<Item = &Arc<Route>> {
-    let kept = changes(service).flat_map(|change| change.before.iter().chain([&change.after]));
+fn referenced_routes(service: &Service) -> impl Iterator<Item = &Arc<Route>> {
+    let kept =
+        referenced_changes(service).flat_map(|change| change.before.iter().chain([&change.after]));
     service.route.iter().chain(kept)
 }
 
@@ -333,7 +334,7 @@ pub(crate) fn newest_revision(service: &Service) -> Revision {
 
     in_instances
         .chain(service.groups.values().map(|group| group.created))
-        .chain(changes(service).map(|change| change.revision))
+        .chain(referenced_changes(service).map(|change| change.revision))
         .chain(service.other_changes.iter().map(|change| change.revision))
         .chain(service.requests.iter().map(|request| request.revision))
         .chain([service.revision, service.route_revision])

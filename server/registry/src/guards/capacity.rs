@@ -38,7 +38,7 @@ impl<'a> CapacityGuard<'a> {
         let serving_capacity = match current.weights.only() {
             Some(_) => ready,
             None => service.baseline.map_or(ready, |baseline| {
-                ready.min(service.after_scale_down(baseline))
+                ready.min(service.adjust_for_scale_down(baseline))
             }),
         };
 
@@ -110,10 +110,10 @@ impl<'a> CapacityGuard<'a> {
             None if even => by_count(1),
             None => by_capacity().or_else(|| by_count(1)),
         };
-        needed.map(|needed| self.describe(group, weight, tally, needed))
+        needed.map(|needed| self.build_shortage(group, weight, tally, needed))
     }
 
-    fn describe(
+    fn build_shortage(
         &self,
         group: &GroupName,
         weight: u32,
@@ -138,7 +138,7 @@ impl Service {
     /// A scale-down can only be detected when one workload, such as an Argo Rollout, runs every
     /// group. The largest group then indicates the workload's size. With separate workloads, a
     /// group that shrank may have lost instances that it still needs.
-    pub(crate) fn after_scale_down(&self, earlier: u64) -> u64 {
+    pub(crate) fn adjust_for_scale_down(&self, recorded_capacity: u64) -> u64 {
         let mut workload = None;
         let mut sizes = BTreeMap::<_, u64>::new();
         for instance in self
@@ -149,20 +149,20 @@ impl Service {
                 .origin()
                 .filter(|origin| !origin.workload.as_str().is_empty());
             let Some(origin) = origin else {
-                return earlier;
+                return recorded_capacity;
             };
 
             let first_origin = *workload.get_or_insert(origin);
             if origin != first_origin {
-                return earlier;
+                return recorded_capacity;
             }
 
             *sizes.entry(instance.group()).or_default() += u64::from(instance.capacity());
         }
 
         match sizes.values().max() {
-            Some(largest) if sizes.len() > 1 => earlier.min(*largest),
-            _ => earlier,
+            Some(largest) if sizes.len() > 1 => recorded_capacity.min(*largest),
+            _ => recorded_capacity,
         }
     }
 

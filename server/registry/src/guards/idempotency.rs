@@ -16,7 +16,7 @@ use crate::model::outcome::Output;
 use crate::model::rejection::{Rejection, StoredRejection};
 use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::{Position, Revision};
-use crate::model::route::shares;
+use crate::model::route::format_weights;
 use crate::model::service::Service;
 use crate::model::state::Registry;
 
@@ -61,7 +61,7 @@ impl Registry {
         if rejection.is_none() || !change.request_id.is_empty() {
             for (name, operation) in operations {
                 if let Some(service) = self.service_mut(name) {
-                    service.remember(RequestRecord {
+                    service.record_request(RequestRecord {
                         revision: at.revision(),
                         request_id: change.request_id.clone(),
                         author: change.author.clone(),
@@ -149,8 +149,8 @@ impl Registry {
                 && request.subject.overlaps(subject)
         });
 
-        // No-ops don't conflict with a revocation. If they did, an attacker with a stolen operator
-        // certificate could block it by sending a stream of them.
+        // No-op requests don't conflict with a revocation. Otherwise, an attacker with a stolen
+        // operator certificate could block its revocation by continually sending no-ops.
         if subject.revokes {
             conflicts.any(|request| request.changed)
         } else {
@@ -240,7 +240,7 @@ impl Service {
         // A newer request doesn't conflict if it's identical or this one takes precedence.
         let is_same =
             |request: &RequestRecord| operation.is_idempotent() && request.operation == *operation;
-        let mut newer = self.newer(started, operation);
+        let mut newer = self.requests_after(started, operation);
         match newer.find(|request| {
             !is_same(request) && !operation.takes_precedence_over(&request.operation)
         }) {
@@ -248,13 +248,13 @@ impl Service {
             Some(newer) => Err(Rejection::Superseded {
                 service: self.name.clone(),
                 newer: newer.to_string(),
-                now: self.describe(operation),
+                now: self.describe_target(operation),
             }),
         }
     }
 
     /// Returns the requests applied to the same route or instance after `revision`, newest first.
-    fn newer(
+    fn requests_after(
         &self,
         revision: Revision,
         operation: &Operation,
@@ -267,10 +267,12 @@ impl Service {
     }
 
     /// Returns a warning if a later request has superseded the one being replayed.
-    pub(crate) fn replaced_since(&self, earlier: &RequestRecord) -> Option<Notice> {
-        let newer = self.newer(earlier.revision, &earlier.operation).next()?;
+    pub(crate) fn superseded_warning(&self, earlier: &RequestRecord) -> Option<Notice> {
+        let newer = self
+            .requests_after(earlier.revision, &earlier.operation)
+            .next()?;
         let revision = earlier.revision;
-        let now = self.describe(&earlier.operation);
+        let now = self.describe_target(&earlier.operation);
 
         let text = format!(
             "this request was already applied at revision {revision} and was not reapplied. \
@@ -280,10 +282,10 @@ impl Service {
     }
 
     /// Describes the current state of the route or instance that `operation` targets.
-    fn describe(&self, operation: &Operation) -> String {
+    fn describe_target(&self, operation: &Operation) -> String {
         let Some(id) = operation.instance() else {
             return match &self.route {
-                Some(route) => format!("the weights are now {}", shares(&route.weights)),
+                Some(route) => format!("the weights are now {}", format_weights(&route.weights)),
                 None => "the service has been removed".to_owned(),
             };
         };
@@ -299,7 +301,7 @@ impl Service {
     /// Records a request, evicting the oldest record if the list is full.
     ///
     /// Any existing record with the same ID is a rejected attempt, and is replaced.
-    fn remember(&mut self, request: RequestRecord) {
+    fn record_request(&mut self, request: RequestRecord) {
         if !request.request_id.is_empty() {
             self.requests
                 .retain(|other| other.request_id != request.request_id);

@@ -127,7 +127,7 @@ impl Service {
     /// Fails if they have no ready capacity, or less than 75% of what they had before the rollout.
     pub fn check_control(&self, canary: &Canary) -> Result<(), Finding> {
         let ready = self.capacity_of(&canary.controls);
-        let before = self.after_scale_down(canary.control_capacity);
+        let before = self.adjust_for_scale_down(canary.control_capacity);
         let needed = before - before / 4;
         if ready > 0 && ready >= needed {
             return Ok(());

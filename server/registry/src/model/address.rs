@@ -20,7 +20,7 @@ impl Address {
     /// Returns the socket address, or `None` if the host is a DNS name.
     ///
     /// IPv4-mapped IPv6 addresses such as `::ffff:10.0.0.7` are converted to IPv4.
-    pub fn numeric(&self) -> Option<SocketAddr> {
+    pub fn socket_addr(&self) -> Option<SocketAddr> {
         let parsed: SocketAddr = self.as_str().parse().ok()?;
         Some(SocketAddr::new(parsed.ip().to_canonical(), parsed.port()))
     }

@@ -53,6 +53,7 @@ pub(crate) struct ClusterRequest {
     pub(crate) description: String,
     pub(crate) revision: Revision,
     pub(crate) subject: Subject,
+    /// Whether the request changed any state, as opposed to being a no-op.
     pub(crate) changed: bool,
 }
 

@@ -109,7 +109,7 @@ pub struct Tally {
 
 impl Tally {
     /// Adds an instance to the counts.
-    pub fn count(&mut self, instance: &Instance) {
+    pub fn record(&mut self, instance: &Instance) {
         self.instances += 1;
         match instance.status() {
             Status::Starting => self.starting += 1,

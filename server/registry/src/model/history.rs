@@ -95,19 +95,19 @@ impl RouteChange {
     }
 
     /// Returns the groups whose weight rose from 0. Empty for a service's first route.
-    pub(crate) fn raised(&self) -> impl Iterator<Item = &GroupName> {
+    pub(crate) fn raised_groups(&self) -> impl Iterator<Item = &GroupName> {
         self.before
             .as_deref()
             .into_iter()
-            .flat_map(move |before| self.after.gained(before))
+            .flat_map(move |before| self.after.weighted_groups_not_in(before))
     }
 
     /// Returns the groups whose weight dropped to 0.
-    pub(crate) fn emptied(&self) -> impl Iterator<Item = &GroupName> {
+    pub(crate) fn emptied_groups(&self) -> impl Iterator<Item = &GroupName> {
         self.before
             .as_deref()
             .into_iter()
-            .flat_map(move |before| before.gained(&self.after))
+            .flat_map(move |before| before.weighted_groups_not_in(&self.after))
     }
 }
 

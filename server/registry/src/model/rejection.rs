@@ -463,7 +463,7 @@ pub enum RollbackBlocked {
     /// Traffic was last moved back to an older release, possibly to escape a bad one.
     #[error(
         "{change} moved {service} traffic back to {}, so undoing it could restore a bad release",
-        list(.groups)
+        format_groups(.groups)
     )]
     Returned {
         /// The service name.
@@ -488,7 +488,7 @@ pub enum RollbackBlocked {
     /// Every group in the earlier route is gone or rolled back, and no standby group is running.
     #[error(
         "the earlier route for {service} used {}, which has since been rolled back or torn down",
-        list(.groups)
+        format_groups(.groups)
     )]
     GroupsGone {
         /// The service name.
@@ -512,7 +512,7 @@ pub enum RollbackBlocked {
     /// The earlier route has no ready instance.
     #[error(
         "cannot roll {service} back to {} until an instance there is ready",
-        list(.groups)
+        format_groups(.groups)
     )]
     NoneReady {
         /// The service name.
@@ -538,7 +538,7 @@ pub enum Missing {
     #[error("unknown source {0}")]
     Source(SourceName),
     /// No such group.
-    #[error("service {service} has no group {group} (known groups: {})", list(.known))]
+    #[error("service {service} has no group {group} (known groups: {})", format_groups(.known))]
     Group {
         /// The service name.
         service: ServiceName,
@@ -599,7 +599,7 @@ pub fn percent(basis_points: u32) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-fn list(groups: &[GroupName]) -> String {
+fn format_groups(groups: &[GroupName]) -> String {
     if groups.is_empty() {
         return "none".to_owned();
     }

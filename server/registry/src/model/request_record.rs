@@ -8,7 +8,7 @@ use crate::model::policy::RoutePolicy;
 use crate::model::rejection::{StoredRejection, percent};
 use crate::model::revision::Revision;
 use crate::model::rollout::Action;
-use crate::model::route::shares;
+use crate::model::route::format_weights;
 use crate::model::rule::Rules;
 use crate::model::text::{Author, RequestId};
 use std::fmt;
@@ -102,7 +102,9 @@ impl fmt::Display for RequestRecord {
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Shift(Target::Weights(weights), ..) => write!(f, "weights {}", shares(weights)),
+            Self::Shift(Target::Weights(weights), ..) => {
+                write!(f, "weights {}", format_weights(weights))
+            }
             Self::Shift(Target::SwitchTo(group), ..) => write!(f, "a switch to {group}"),
             Self::Shift(Target::Canary { group, share, .. }, ..) => match share {
                 Share::Even => write!(f, "a canary of {group}"),

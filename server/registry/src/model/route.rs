@@ -12,6 +12,9 @@ use crate::model::validation_error::Invalid;
 /// 100% of traffic, in basis points.
 pub const WHOLE: u32 = 10_000;
 
+/// Upper limit on a canary share that is derived from capacity: 10%.
+const PROPORTIONAL_SHARE_MAX: u32 = WHOLE / 10;
+
 /// A nonzero share of traffic in hundredths of a percent, up to [`WHOLE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BasisPoints(u16);
@@ -86,7 +89,7 @@ impl Weights {
     /// Returns a group's share in basis points, or 0 if it isn't listed.
     pub fn get(&self, group: &GroupName) -> u32 {
         match self.0.binary_search_by(|(name, _)| name.cmp(group)) {
-            Ok(at) => self.0[at].1.get(),
+            Ok(index) => self.0[index].1.get(),
             Err(_) => 0,
         }
     }
@@ -106,7 +109,7 @@ impl Weights {
     #[must_use]
     pub fn with_share(&self, group: &GroupName, share: BasisPoints) -> Option<Self> {
         let rest = WHOLE - share.get();
-        let mut weights = self.scaled(|name| name != group, rest);
+        let mut weights = self.scale_matching(|name| name != group, rest);
         if weights.is_empty() && rest > 0 {
             return None;
         }
@@ -117,8 +120,8 @@ impl Weights {
     }
 
     /// Returns the groups matching `should_keep`, scaled up to 100%, or `None` if none match.
-    pub(crate) fn keep(&self, should_keep: impl Fn(&GroupName) -> bool) -> Option<Self> {
-        let kept = self.scaled(should_keep, WHOLE);
+    pub(crate) fn filter_groups(&self, should_keep: impl Fn(&GroupName) -> bool) -> Option<Self> {
+        let kept = self.scale_matching(should_keep, WHOLE);
         (!kept.is_empty()).then_some(Self(kept))
     }
 
@@ -132,7 +135,7 @@ impl Weights {
     ) -> Option<Self> {
         let fixed = earlier.0.iter().filter(|(name, _)| is_fixed(name));
         let rest = WHOLE - fixed.clone().map(|(_, weight)| weight.get()).sum::<u32>();
-        let mut weights = self.scaled(|name| !is_fixed(name), rest);
+        let mut weights = self.scale_matching(|name| !is_fixed(name), rest);
         if weights.is_empty() {
             return None;
         }
@@ -153,7 +156,7 @@ impl Weights {
     }
 
     /// Returns the groups matching `should_keep`, scaled so that their weights add up to `sum`.
-    fn scaled(
+    fn scale_matching(
         &self,
         should_keep: impl Fn(&GroupName) -> bool,
         sum: u32,
@@ -211,18 +214,18 @@ impl Route {
     }
 
     /// Returns a copy with new weights, preserving the order of existing groups' buckets.
-    pub(crate) fn next(&self, weights: Weights) -> Self {
-        self.with_weights(weights, &self.bucket_order)
+    pub(crate) fn with_weights(&self, weights: Weights) -> Self {
+        self.with_weights_in_order(weights, &self.bucket_order)
     }
 
     /// Returns a copy with weights restored from `earlier`.
     ///
     /// The bucket order is restored too, so that sticky keys map to the same groups as before.
-    pub(crate) fn restored(&self, weights: Weights, earlier: &Self) -> Self {
-        self.with_weights(weights, &earlier.bucket_order)
+    pub(crate) fn with_restored_weights(&self, weights: Weights, earlier: &Self) -> Self {
+        self.with_weights_in_order(weights, &earlier.bucket_order)
     }
 
-    fn with_weights(&self, weights: Weights, order: &[GroupName]) -> Self {
+    fn with_weights_in_order(&self, weights: Weights, order: &[GroupName]) -> Self {
         Self {
             bucket_order: weights.bucket_order(order),
             weights,
@@ -232,9 +235,9 @@ impl Route {
     }
 
     /// Returns a copy with only the rules whose target group matches `should_keep`.
-    pub(crate) fn keep_rules(&self, should_keep: impl Fn(&GroupName) -> bool) -> Self {
+    pub(crate) fn filter_rules(&self, should_keep: impl Fn(&GroupName) -> bool) -> Self {
         Self {
-            rules: self.rules.keep(should_keep),
+            rules: self.rules.filter_groups(should_keep),
             ..self.clone()
         }
     }
@@ -246,7 +249,10 @@ impl Route {
     }
 
     /// Returns the groups that have weight in this route but not in `other`.
-    pub(crate) fn gained<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a GroupName> {
+    pub(crate) fn weighted_groups_not_in<'a>(
+        &'a self,
+        other: &'a Self,
+    ) -> impl Iterator<Item = &'a GroupName> {
         let weighted = self.weights.iter().map(|(name, _)| name);
         weighted.filter(move |name| other.weights.get(name) == 0)
     }
@@ -266,39 +272,40 @@ impl Route {
 ///
 /// The result is clamped between 0.01% and 10%. Without the cap, a canary as large as its control
 /// would start with half the traffic.
-pub(crate) fn even_share(ready_capacity: u64, others: u64) -> BasisPoints {
-    let total = u128::from(ready_capacity) + u128::from(others);
-    // Round to nearest by adding half the divisor. Doubling both operands keeps that half exact.
+pub(crate) fn capped_proportional_share(ready_capacity: u64, other_capacity: u64) -> BasisPoints {
+    let total = u128::from(ready_capacity) + u128::from(other_capacity);
+    // Integer division rounds down, so add half the divisor first to round to the nearest value.
+    // The dividend and divisor are both doubled so that half the divisor is a whole number.
     let doubled = u128::from(ready_capacity) * u128::from(WHOLE) * 2;
     let nearest = (doubled + total).checked_div(2 * total).unwrap_or(0);
-    BasisPoints(nearest.clamp(1, u128::from(WHOLE / 10)) as u16)
+    BasisPoints(nearest.clamp(1, u128::from(PROPORTIONAL_SHARE_MAX)) as u16)
 }
 
-/// Scales `weights` to sum to `rest`, using the largest remainder (Hamilton) method.
-fn apportion(weights: &mut [(GroupName, u32)], rest: u32) {
-    let sum: u64 = weights.iter().map(|(_, weight)| u64::from(*weight)).sum();
-    if sum == 0 {
+/// Scales `weights` to sum to `target_sum`, using the largest remainder (Hamilton) method.
+fn apportion(weights: &mut [(GroupName, u32)], target_sum: u32) {
+    let current_sum: u64 = weights.iter().map(|(_, weight)| u64::from(*weight)).sum();
+    if current_sum == 0 {
         return;
     }
 
-    let mut by_remainder = Vec::with_capacity(weights.len());
-    let mut left = rest;
-    for (at, (_, weight)) in weights.iter_mut().enumerate() {
-        let quota = u64::from(*weight) * u64::from(rest);
-        by_remainder.push((quota % sum, at));
-        *weight = (quota / sum) as u32;
-        left -= *weight;
+    let mut remainders = Vec::with_capacity(weights.len());
+    let mut unassigned = target_sum;
+    for (index, (_, weight)) in weights.iter_mut().enumerate() {
+        let quota = u64::from(*weight) * u64::from(target_sum);
+        remainders.push((quota % current_sum, index));
+        *weight = (quota / current_sum) as u32;
+        unassigned -= *weight;
     }
 
     // The sort is stable, so ties are broken by name.
-    by_remainder.sort_by_key(|(remainder, _)| std::cmp::Reverse(*remainder));
-    for (_, at) in by_remainder.into_iter().take(left as usize) {
-        weights[at].1 += 1;
+    remainders.sort_by_key(|(remainder, _)| std::cmp::Reverse(*remainder));
+    for (_, index) in remainders.into_iter().take(unassigned as usize) {
+        weights[index].1 += 1;
     }
 }
 
 /// Formats weights for display, as in "v41 90%, v42 10%".
-pub fn shares(weights: &Weights) -> String {
+pub fn format_weights(weights: &Weights) -> String {
     let shares = weights
         .iter()
         .map(|(group, weight)| format!("{group} {}%", percent(weight)));

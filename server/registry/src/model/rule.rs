@@ -112,7 +112,7 @@ impl Rules {
     }
 
     /// Returns the rules whose target group matches `should_keep`.
-    pub(crate) fn keep(&self, should_keep: impl Fn(&GroupName) -> bool) -> Self {
+    pub(crate) fn filter_groups(&self, should_keep: impl Fn(&GroupName) -> bool) -> Self {
         let kept = self.iter().filter(|rule| should_keep(&rule.group));
         Self(kept.cloned().collect())
     }

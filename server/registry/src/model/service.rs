@@ -191,7 +191,7 @@ impl Service {
 
         for instance in self.instances.iter() {
             if let Some(tally) = tallies.get_mut(instance.group()) {
-                tally.count(instance);
+                tally.record(instance);
             }
         }
         tallies
@@ -345,7 +345,7 @@ impl Service {
     /// Modifies an instance without affecting existing views.
     ///
     /// Returns an event if [`Self::is_leaving`] changed.
-    pub(crate) fn edit(
+    pub(crate) fn edit_instance(
         &mut self,
         id: &InstanceId,
         edit: impl FnOnce(&mut Instance),
@@ -361,7 +361,7 @@ impl Service {
     }
 
     /// Returns the event that publishes a new view, or `None` if the service has no route.
-    pub(crate) fn changed(&self) -> Option<Event> {
+    pub(crate) fn change_event(&self) -> Option<Event> {
         let has_view = self.route.is_some();
         has_view.then(|| Event::ServiceChanged(self.name.clone()))
     }
@@ -466,7 +466,7 @@ impl Service {
     }
 
     /// Trims both histories and the request records to their newest `keep` entries.
-    pub(crate) fn limit_history(&mut self, keep: usize) {
+    pub(crate) fn trim_history(&mut self, keep: usize) {
         for changes in [&mut self.history, &mut self.other_changes] {
             changes.drain(..changes.len().saturating_sub(keep));
         }
@@ -503,7 +503,7 @@ impl Service {
         let mut tally = Tally::default();
         for instance in self.instances.iter() {
             if instance.group() == group {
-                tally.count(instance);
+                tally.record(instance);
             }
         }
         tally.ready_capacity
@@ -534,8 +534,8 @@ impl Service {
         let tallies = self.tally();
         let can_serve = |name: &GroupName| self.can_serve(name, &tallies);
 
-        let weights = newest.weights.keep(can_serve)?;
-        let reported = newest.route().keep_rules(can_serve).next(weights);
+        let weights = newest.weights.filter_groups(can_serve)?;
+        let reported = newest.route().filter_rules(can_serve).with_weights(weights);
 
         // Ignore a report that matches the restored route, either before or after dropping
         // unavailable groups.

@@ -21,6 +21,8 @@ use crate::model::state::outcome_hash::OutcomeHash;
 use crate::model::state::rollouts::Rollouts;
 use crate::model::view::ServiceView;
 
+pub use outcome_hash::IndexedHash;
+
 /// The replicated state of all services and of the cluster itself.
 ///
 /// The state is copy-on-write, so cloning takes constant time.
@@ -29,8 +31,9 @@ pub struct Registry {
     pub(crate) applied: Position,
     pub(crate) cluster_version: u32,
     pub(crate) outcome_hash: OutcomeHash,
-    /// The newest lease whose instance was removed. It keeps a delayed registration from bringing
-    /// an instance back, without a tombstone for each one.
+    /// The newest lease whose instance was removed. A registration that started before this
+    /// revision could bring a removed instance back, so it's rejected. Tracking one revision avoids
+    /// keeping a tombstone for every removed instance.
     pub(crate) newest_ended_lease: Revision,
     pub(crate) services: OrdMap<ServiceName, Arc<Service>>,
     pub(crate) addresses: AddressIndex,
@@ -66,7 +69,8 @@ impl Registry {
             "applied {at:?} after {:?}",
             self.applied
         );
-        self.outcome_hash.advance(self.applied.index, at.index);
+        self.outcome_hash
+            .checkpoint_if_due(self.applied.index, at.index);
         self.applied = at;
     }
 

@@ -48,7 +48,7 @@ fn reused_address_is_taken_from_instance_that_becomes_suspect() {
     let request = Event::AddressReused { key: old.clone() };
     assert!(world.events.contains(&request), "{:?}", world.events);
     assert_eq!(
-        world.registry.with_reused_address(),
+        world.registry.displaced_leases(),
         std::slice::from_ref(&old)
     );
     assert_eq!(world.status("old", "a"), Some(Status::Ready));
@@ -83,7 +83,7 @@ fn tls_instance_only_loses_its_address_to_the_same_identity() {
     register("cart", "b", 2);
     let _next = register("catalog", "c", 3);
     assert_eq!(
-        world.registry.with_reused_address(),
+        world.registry.displaced_leases(),
         std::slice::from_ref(&old)
     );
     let cart = world.lease("cart", "b");
@@ -169,7 +169,7 @@ fn reregistering_does_not_reclaim_a_reused_address() {
     world.apply(&register_spec("old", fresh)).unwrap();
     let old = world.lease("old", "a");
     assert_eq!(
-        world.registry.with_reused_address(),
+        world.registry.displaced_leases(),
         std::slice::from_ref(&old)
     );
     let conflicts = world.registry.address_conflicts(&service("old"));
@@ -187,7 +187,7 @@ fn process_keeps_address_that_it_registered_for_several_services() {
         let mut world = World::default();
         let first = register_at_shared_address(&mut world, "s", "a", process);
         register_at_shared_address(&mut world, "t", other, process);
-        assert_eq!(world.registry.with_reused_address(), []);
+        assert_eq!(world.registry.displaced_leases(), []);
         assert_eq!(world.registry.address_conflicts(&service("s")), []);
         world.apply(&suspect(vec![first])).unwrap();
         assert_eq!(world.status("s", "a"), Some(Status::Suspect));
@@ -227,7 +227,7 @@ fn batch_registration_emits_bounded_address_reuse_events() {
     let is_reuse = |event: &&Event| matches!(event, Event::AddressReused { .. });
     // The registry checks the old instances against at most two of the new ones.
     assert!(world.events.iter().filter(is_reuse).count() <= 2 * old.len());
-    assert_eq!(world.registry.with_reused_address(), old);
+    assert_eq!(world.registry.displaced_leases(), old);
 }
 
 #[test]

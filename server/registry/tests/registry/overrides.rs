@@ -125,7 +125,11 @@ fn drain_expiry_does_not_cancel_a_newer_drain() {
         .unwrap();
     let undrain = |world: &World, id| {
         let at = change().at;
-        Command::AdjustInstance(world.registry.undrain(service("s"), instance(id), at))
+        Command::AdjustInstance(
+            world
+                .registry
+                .undrain_command(service("s"), instance(id), at),
+        )
     };
     let late = undrain(&world, "v1-0");
     // An operator extends the drain before the original expiry is applied.

@@ -97,7 +97,7 @@ impl World {
     /// Syncs a full instance set, and returns whether anything changed and which IDs were rejected.
     pub(crate) fn send(&mut self, complete: SyncInstances) -> (bool, Vec<String>) {
         let (mut any_changed, mut all_rejected) = (false, Vec::new());
-        for part in self.registry.difference(complete) {
+        for part in self.registry.plan_sync(complete) {
             let command = Command::SyncInstances(part);
             assert!(command.encode().len() < 512 << 10);
             let Ok(Outcome::Synced {
@@ -139,7 +139,7 @@ fn only_the_difference_is_written_and_an_equal_set_changes_nothing() {
     assert_eq!(world.send(set("a", "s", pods)), (false, Vec::new()));
 
     let next = vec![ready("v1", "a"), pod("v1", "b", Status::Suspect)];
-    let parts = world.registry.difference(set("a", "s", next.clone()));
+    let parts = world.registry.plan_sync(set("a", "s", next.clone()));
     assert_eq!(parts[0].put, next[1..]);
     assert_eq!(parts[0].remove, [instance("c")]);
     world.sync(next);

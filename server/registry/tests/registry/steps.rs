@@ -480,7 +480,7 @@ impl Step {
                 let pods = pods
                     .into_iter()
                     .map(|(id, group, status)| pod(group, id, status));
-                let mut parts = registry.difference(set(source, service_name, pods.collect()));
+                let mut parts = registry.plan_sync(set(source, service_name, pods.collect()));
                 Command::SyncInstances(parts.remove(0))
             }
             Step::Allow(source, service_name, deny, change) => {

@@ -39,12 +39,12 @@ struct Entry {
 
 fn apply(world: &mut World, command: &Command) -> Entry {
     let is_accepted = world.apply(command).is_ok();
-    let [(index, outcome_hash), _] = world.registry.outcome_hashes();
+    let [latest, _] = world.registry.outcome_hashes();
     Entry {
-        index,
+        index: latest.index,
         command: command.encode(),
         is_accepted,
-        outcome_hash,
+        outcome_hash: latest.hash,
     }
 }
 

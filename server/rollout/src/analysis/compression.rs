@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use trimtab_load::methods::METHODS_MAX;
+use trimtab_load::methods::COMBINED_METHODS_MAX;
 
 use crate::interval::Sample;
 use crate::sides::{Side, Sides};
@@ -13,10 +13,10 @@ pub(super) struct Compression(Sides<BTreeSet<String>>);
 
 impl Compression {
     /// Records an interval and returns the methods that only the canary compresses.
-    pub(super) fn add(&mut self, interval: &Sides<Sample>) -> Vec<String> {
+    pub(super) fn record(&mut self, interval: &Sides<Sample>) -> Vec<String> {
         for side in Side::BOTH {
             for (sample_key, _) in interval[side].samples.rows() {
-                if sample_key.is_compressed && self.0[side].len() < 5 * METHODS_MAX {
+                if sample_key.is_compressed && self.0[side].len() < COMBINED_METHODS_MAX {
                     self.0[side].insert(sample_key.method.clone());
                 }
             }

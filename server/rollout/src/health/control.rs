@@ -134,7 +134,7 @@ impl Health {
             && counted.to_rate().p_value_above(before.to_rate()) < UNDO_STEP_BACK_ALPHA;
         is_worse.then(|| Control::HarmfulStepBack {
             before: before.to_rate().fraction(),
-            after: self.unsuccessful(MINUTE).to_rate().fraction(),
+            after: self.sum_unsuccessful(MINUTE).to_rate().fraction(),
         })
     }
 
@@ -143,9 +143,9 @@ impl Health {
     /// The finding only clears after a full minute within the threshold. A control without traffic
     /// keeps its last known rate.
     pub(super) fn compare_control(&mut self, context: &Context<'_>) {
-        // Blocking a step back takes less evidence than making one, so use the looser
-        // `BLOCK_STEP_BACK_ALPHA` when one may be imminent. Don't use it afterward, when noise
-        // would often undo a correct step back.
+        // Blocking a step back should take less evidence than triggering it, so use the looser
+        // `BLOCK_STEP_BACK_ALPHA` when the rollout may be about to step back. Once it has stepped
+        // back, the looser level would often let noise undo a correct decision.
         let can_step_back = context.rollout.stepped_back_from.is_none()
             && self.assess_recent(context).classification > Classification::Skipped;
 

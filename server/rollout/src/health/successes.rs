@@ -58,7 +58,7 @@ impl Successes {
     }
 
     /// Records an interval, and returns how many of its client errors to count as failures.
-    pub(super) fn add(
+    pub(super) fn record(
         &mut self,
         context: &Context<'_>,
         interval: &Interval,
@@ -83,8 +83,8 @@ impl Successes {
         let have_halved = self.recent.mean() < Some(baseline / 2.0);
         let extra_errors = client_errors - self.baseline_client_errors.mean().unwrap_or(0.0);
 
-        // Freeze the baseline during such errors, or a bake that can't step back would come to
-        // treat them as normal and pass.
+        // Freeze the baseline while client errors are replacing successes. Otherwise, a bake that
+        // can't step back would come to treat the errors as normal and pass.
         let are_replaced_by_errors = have_halved && extra_errors > baseline / 4.0;
         if !(are_replaced_by_errors && context.step.relies_on_baseline) {
             self.baseline = self.baseline * DECAY + Tally::new(successes, 1.0);

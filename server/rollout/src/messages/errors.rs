@@ -9,7 +9,7 @@ use crate::sides::Sides;
 use crate::statistics::tally::Tally;
 
 impl MessageFormatter<'_> {
-    pub(super) fn errors(&self, finding: &Errors) -> String {
+    pub(super) fn format_errors(&self, finding: &Errors) -> String {
         let Self { name, control, .. } = self;
         match finding {
             Errors::Overall {
@@ -74,7 +74,7 @@ impl MessageFormatter<'_> {
                 format!("most common: {}", Vec::from_iter(listed).join(", "))
             }
             Errors::WithEarlierSteps(all) => {
-                format!("including earlier steps: {} requests", fraction(*all))
+                format!("including earlier steps: {} requests", format_tally(*all))
             }
             Errors::Unreachable(requests) => format!(
                 "{} couldn't reach any canary instance",
@@ -85,12 +85,12 @@ impl MessageFormatter<'_> {
                 "{name} has {} of {} ({} requests), compared with {} for {control}",
                 fault.rate_phrase(),
                 percent(counts.canary.mean().unwrap_or(0.0)),
-                fraction(counts.canary),
-                fraction(counts.control)
+                format_tally(counts.canary),
+                format_tally(counts.control)
             ),
             Errors::AboveBakeLimit { rates, limit } => format!(
                 "{} (bake limit: {})",
-                self.error_rates(*rates),
+                self.format_error_rates(*rates),
                 percent(*limit)
             ),
             Errors::NotProvenLow {
@@ -99,7 +99,7 @@ impl MessageFormatter<'_> {
                 limit,
             } => format!(
                 "{}. The true rate could be as high as {}; the bake passes once that is below {}",
-                self.error_rates(*rates),
+                self.format_error_rates(*rates),
                 percent(*upper_bound),
                 percent(*limit),
             ),
@@ -109,7 +109,7 @@ impl MessageFormatter<'_> {
                 format!(
                     "{} requests failed, so the true error rate could be as high as \
                      {bound:.decimals$}%",
-                    fraction(*failures)
+                    format_tally(*failures)
                 )
             }
             Errors::WithinThresholdWithout(segment) => {
@@ -126,7 +126,7 @@ impl MessageFormatter<'_> {
         }
     }
 
-    fn error_rates(&self, rates: Sides<f64>) -> String {
+    fn format_error_rates(&self, rates: Sides<f64>) -> String {
         format!(
             "{} has an error rate of {}, compared with {} for {}",
             self.name,
@@ -145,13 +145,13 @@ fn format_rates(rates: &Rates) -> [String; 4] {
         Some(rate) => percent(rate),
     };
     [
-        fraction(rates.canary),
+        format_tally(rates.canary),
         percent(rates.canary.mean().unwrap_or(0.0)),
         control,
         percent(rates.threshold),
     ]
 }
 
-fn fraction(Tally { total, requests }: Tally) -> String {
+fn format_tally(Tally { total, requests }: Tally) -> String {
     format!("{total:.0} of {requests:.0}")
 }

@@ -6,7 +6,7 @@ use super::{MessageFormatter, join, millis, truncated_list, values, without};
 use crate::finding::{Caveat, Mean, Quantity};
 
 impl MessageFormatter<'_> {
-    pub(super) fn mean(&self, finding: &Mean) -> String {
+    pub(super) fn format_mean(&self, finding: &Mean) -> String {
         match finding {
             Mean::ExceedsThreshold(quantity, metric) => {
                 let [canary, control, threshold] = values(metric);
@@ -16,17 +16,17 @@ impl MessageFormatter<'_> {
                     self.name, self.control,
                 )
             }
-            Mean::Caveat(caveat) => self.caveat(caveat),
+            Mean::Caveat(caveat) => self.format_caveat(caveat),
             Mean::Skipped(quantity, caveat) => format!(
                 "{quantity} wasn't evaluated because {}",
-                self.caveat(caveat)
+                self.format_caveat(caveat)
             ),
             Mean::Tolerated(quantity, caveat) => format!(
                 "{quantity} crossed the threshold, but {}",
-                self.caveat(caveat)
+                self.format_caveat(caveat)
             ),
             Mean::Pass(quantity, caveat) => {
-                format!("{quantity} passed; {}", self.caveat(caveat))
+                format!("{quantity} passed; {}", self.format_caveat(caveat))
             }
             Mean::RareMethods(methods) => {
                 format!("too few requests to evaluate {}", truncated_list(methods))
@@ -34,7 +34,7 @@ impl MessageFormatter<'_> {
         }
     }
 
-    fn caveat(&self, caveat: &Caveat) -> String {
+    fn format_caveat(&self, caveat: &Caveat) -> String {
         match caveat {
             Caveat::Noise => "the difference isn't statistically significant".into(),
             Caveat::Without(segment) => format!("values were measured {}", without(*segment)),
@@ -50,7 +50,7 @@ impl MessageFormatter<'_> {
                         "instance {instance} averages {own}, compared with {others} for the \
                          other instances"
                     ),
-                    self.drain(instance),
+                    self.format_drain(instance),
                 ])
             }
             Caveat::OnlySlowestInstance => {

@@ -8,7 +8,7 @@ use crate::sides::Side;
 use crate::step::{OBSERVATIONS_MIN, SETTLING, describe_time};
 
 impl MessageFormatter<'_> {
-    pub(super) fn no_data(&self, finding: &NoData) -> String {
+    pub(super) fn format_no_data(&self, finding: &NoData) -> String {
         let Self {
             plan,
             service,
@@ -20,7 +20,7 @@ impl MessageFormatter<'_> {
             NoData::NoTraffic => format!("no traffic was reported for {service}"),
             NoData::NoTrafficSource(gap) => format!(
                 "{}. To proceed without traffic data, use --if-no-data continue",
-                traffic_sources(gap)
+                suggest_traffic_sources(gap)
             ),
             NoData::TrafficDropped {
                 requests,
@@ -83,7 +83,7 @@ impl MessageFormatter<'_> {
             ),
             NoData::NoOutgoingReports(scraped) => format!(
                 "{}, and at least one release doesn't report its outgoing requests",
-                self.no_data(scraped)
+                self.format_no_data(scraped)
             ),
             NoData::NoMetrics(side) => match side {
                 None => "instances were started without --metrics".into(),
@@ -92,10 +92,10 @@ impl MessageFormatter<'_> {
                     format!("{control} instances were started without --metrics")
                 }
             },
-            NoData::Scrape(problem) => scrape(problem),
+            NoData::Scrape(problem) => format_scrape_failure(problem),
             NoData::UnusableCounts(problem) => {
                 let problem = match problem {
-                    Some(problem) => scrape(problem),
+                    Some(problem) => format_scrape_failure(problem),
                     None => "failed to scrape its instances".into(),
                 };
                 format!("request counts for {name} are unavailable: {problem}")
@@ -117,18 +117,20 @@ impl MessageFormatter<'_> {
                 "the canary is slower, but its JVM is still compiling, which accounts for the \
                  difference",
             ),
-            NoData::Query(name, problem) => format!("query `{name}` {}", query(problem)),
+            NoData::Query(name, problem) => {
+                format!("query `{name}` {}", format_query_error(problem))
+            }
         }
     }
 }
 
-fn traffic_sources(gap: &MetricsGap) -> String {
+fn suggest_traffic_sources(gap: &MetricsGap) -> String {
     let callers = "send traffic through the client crate, gRPC or Envoy".to_owned();
     let metrics = match gap {
         MetricsGap::NotConfigured => {
             return callers + ", or start both releases with --metrics";
         }
-        MetricsGap::Scrape(problem) => scrape(problem),
+        MetricsGap::Scrape(problem) => format_scrape_failure(problem),
         MetricsGap::OnlyProbes => {
             "instance metrics show no traffic beyond what health checks would explain".into()
         }
@@ -139,7 +141,7 @@ fn traffic_sources(gap: &MetricsGap) -> String {
     join([callers, metrics])
 }
 
-fn scrape(problem: &ScrapeFailure) -> String {
+fn format_scrape_failure(problem: &ScrapeFailure) -> String {
     match problem {
         ScrapeFailure::CountersReset(id) => format!(
             "counters on instance {id} keep resetting, possibly because it runs several workers \
@@ -151,7 +153,7 @@ fn scrape(problem: &ScrapeFailure) -> String {
     }
 }
 
-fn query(problem: &QueryError) -> String {
+fn format_query_error(problem: &QueryError) -> String {
     match problem {
         QueryError::Undefined => "isn't defined in the leader's --queries file".into(),
         QueryError::Failed(error) => format!("failed: {error}"),

@@ -12,20 +12,20 @@ use crate::step::{SETTLING, describe_time};
 impl Reason {
     /// Renders this reason as the text that the registry stores.
     pub(crate) fn render(&self, rollout: &Rollout) -> rollout::Finding {
-        rollout::Finding::new(self.cause, message(rollout, &self.clauses))
+        rollout::Finding::new(self.cause, format_clauses(rollout, &self.clauses))
     }
 }
 
-fn message(rollout: &Rollout, clauses: &[Clause]) -> String {
-    join(clauses.iter().map(|clause| sentence(rollout, clause)))
+fn format_clauses(rollout: &Rollout, clauses: &[Clause]) -> String {
+    join(clauses.iter().map(|clause| format_clause(rollout, clause)))
 }
 
-fn sentence(rollout: &Rollout, clause: &Clause) -> String {
+fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
     let settling = describe_time(&rollout.plan, SETTLING);
     match clause {
-        Clause::Found(service, findings) => found(rollout, service, findings),
+        Clause::Found(service, findings) => format_findings(rollout, service, findings),
         Clause::AlsoFound(service, findings) => {
-            format!("also, {}", found(rollout, service, findings))
+            format!("also, {}", format_findings(rollout, service, findings))
         }
         Clause::Dependency(cause, None) => cause.to_string(),
         Clause::Dependency(cause, Some(change)) => format!("{cause}. {change}"),
@@ -63,10 +63,16 @@ fn sentence(rollout: &Rollout, clause: &Clause) -> String {
             "the rollout has stepped back {times} times, so the new release is the likely cause"
         ),
         Clause::StepBackBlocked(blockers) => {
-            format!("not stepping back because {}", message(rollout, blockers))
+            format!(
+                "not stepping back because {}",
+                format_clauses(rollout, blockers)
+            )
         }
         Clause::RollbackBlocked(blockers) => {
-            format!("not rolling back because {}", message(rollout, blockers))
+            format!(
+                "not rolling back because {}",
+                format_clauses(rollout, blockers)
+            )
         }
         Clause::ControlWasWorse => "the control was worse during an earlier step back".into(),
         Clause::ReportOnly => "--report-only is set".into(),
@@ -74,7 +80,7 @@ fn sentence(rollout: &Rollout, clause: &Clause) -> String {
     }
 }
 
-fn found(rollout: &Rollout, service: &ServiceName, findings: &[Finding]) -> String {
+fn format_findings(rollout: &Rollout, service: &ServiceName, findings: &[Finding]) -> String {
     let canary = rollout
         .canaries
         .iter()

@@ -7,7 +7,7 @@ use super::{MessageFormatter, truncated_list};
 use crate::finding::Response;
 
 impl MessageFormatter<'_> {
-    pub(super) fn response(&self, finding: &Response) -> String {
+    pub(super) fn format_response(&self, finding: &Response) -> String {
         let Self { name, control, .. } = self;
         match finding {
             Response::MissingFeature {

@@ -33,11 +33,11 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
         .chain(&ignored)
         .any(|signal| signal.name == ERROR_RATE);
     let first = if has_analyzed_requests {
-        format!("the canary passed {}", list(&passed))
+        format!("the canary passed {}", format_names(&passed))
     } else {
         format!(
             "traffic was NOT analyzed. Signals passed: {}",
-            list(&passed)
+            format_names(&passed)
         )
     };
     let mut sentences = vec![first];
@@ -87,7 +87,7 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
 
     let has_metrics = services
         .iter()
-        .any(|service| service.metrics.has_instances());
+        .any(|service| service.metrics.has_endpoints());
     // Only list skipped signals. Any other signal that didn't pass was overridden because the
     // control was worse, which the rollback warning already covers.
     unknown.retain(|signal| {
@@ -98,10 +98,10 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
     unknown.retain(|signal| signal.name != RESPONSES && (has_metrics || !signal.needs_metrics()));
 
     if !unknown.is_empty() {
-        sentences.push(format!("No data for {}", list(&unknown)));
+        sentences.push(format!("No data for {}", format_names(&unknown)));
     }
     if !ignored.is_empty() {
-        sentences.push(format!("Ignored: {}", list(&ignored)));
+        sentences.push(format!("Ignored: {}", format_names(&ignored)));
     }
     if !has_metrics {
         sentences.push("To also compare CPU and memory, start instances with --metrics".to_owned());
@@ -129,7 +129,7 @@ pub(crate) fn describe_whole_service(services: &[Analysis]) -> String {
 }
 
 /// Formats signal names as a list, such as "error-rate, latency and response-size".
-fn list(signals: &[&Signal]) -> String {
+fn format_names(signals: &[&Signal]) -> String {
     let names: Vec<_> = signals.iter().map(|signal| signal.name).collect();
     match names.split_last() {
         None => "none".to_owned(),

@@ -15,28 +15,36 @@ const FACTOR: f64 = 2.0;
 const MARGIN: f64 = 0.05;
 
 /// Number of intervals by which traffic may lag behind a weight change.
-const LAG: usize = 3;
+const LAG_INTERVALS: usize = 3;
 
 /// Maximum ratio between the two releases' scrape coverage.
 const COVERAGE_FACTOR: f64 = 1.5;
 
+/// A group that serves far more traffic than its weight allows.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Bypass {
+    pub(crate) group: String,
+    pub(crate) message: String,
+}
+
 impl Metrics {
     /// Returns the group that served significantly more than its share in the last minute, and a
     /// message describing the excess.
-    pub(crate) fn bypass(&self, canary: &Canary) -> Option<(String, String)> {
+    pub(crate) fn detect_bypass(&self, canary: &Canary) -> Option<Bypass> {
         if !self.last_minute.is_full() {
             return None;
         }
 
-        let minute = self.traffic(LAG);
+        let minute = self.sum_traffic(LAG_INTERVALS);
         let served = Sides::from_fn(|side| {
             let traffic = &minute[side];
-            probes::unexplained(&traffic.served, traffic.seconds) * self.scale(side)
+            probes::non_probe_requests(&traffic.served, traffic.seconds)
+                * self.extrapolation_factor(side)
         });
         let total = served.canary + served.control;
 
         let seconds = Sides::from_fn(|side| {
-            minute[side].seconds * self.scale(side) / self.ready[side] as f64
+            minute[side].seconds * self.extrapolation_factor(side) / self.ready[side] as f64
         });
         // Uneven coverage means that scrapes failed or one release has no request metrics, so the
         // counts wouldn't reflect the real split.
@@ -46,7 +54,7 @@ impl Metrics {
 
         let is_bypassed = |side: &Side| {
             significantly_exceeds(
-                served[*side] - minute[*side].reported,
+                served[*side] - minute[*side].reported_requests,
                 (FACTOR * minute[*side].share + MARGIN) * total,
             )
         };
@@ -64,6 +72,7 @@ impl Metrics {
             100.0 * minute[side].share,
             probes::busiest(&minute[side].served),
         );
-        Some((names.into_iter().next()?, message))
+        let group = names.into_iter().next()?;
+        Some(Bypass { group, message })
     }
 }

@@ -17,50 +17,67 @@ use crate::step::{LONG_WINDOW, MINUTE};
 /// Number of consecutive scrapes with decreased counters to discard before assuming a restart.
 ///
 /// Such scrapes may come from another worker process, whose counters aren't comparable.
-const COUNTER_DECREASES_MAX: u32 = 2;
+const CONSECUTIVE_DISCARDS_MAX: u32 = 2;
 
-/// Discarded scrapes per window above which an instance is assumed to run several workers on one
-/// port.
-const DROPPED_MAX: u32 = 10;
+/// Number of discarded scrapes per window above which an instance is assumed to run several workers
+/// on one port.
+const DISCARDS_PER_WINDOW_MAX: u32 = 10;
 
 /// Consecutive scrape failures after which an instance counts as unreadable.
-const FAILURES_MIN: u32 = 3;
+const UNREADABLE_AFTER_FAILURES: u32 = 3;
 
 /// Limit on a row's request count between two scrapes. Larger increases are implausible, and are
 /// discarded so that sums over hours can't overflow.
 const REQUESTS_MAX: u64 = 1 << 28;
 
+/// Turns an instance's successive scrapes into per-interval counter increases and gauge values.
 #[derive(Debug)]
 pub(super) struct InstanceScrapes {
     pub(super) side: Side,
+    /// Whether the instance is among those currently being scraped.
     pub(super) is_selected: bool,
+    /// Whether a scrape is in progress.
     pub(super) is_pending: bool,
+    /// Whether the previous scrape was slow or large.
     pub(super) is_expensive: bool,
     /// The most recent scrape error.
     pub(super) error: Option<ScrapeError>,
     /// One entry per interval. Gauges need a minute more history than counters do.
-    pub(super) window: Window<Entry>,
-    last: Option<(Duration, Scrape)>,
-    counter_decreases: u32,
+    pub(super) window: Window<IntervalScrapes>,
+    /// The last accepted scrape, and the monotonic time at which it was taken.
+    last_scrape: Option<(Duration, Scrape)>,
+    /// Scrapes discarded since the last accepted scrape.
+    consecutive_discards: u32,
     consecutive_failures: u32,
-    current: Entry,
+    /// Results for the interval in progress.
+    current: IntervalScrapes,
+    /// Requests served during the interval in progress.
     requests: Table,
     /// This instance's share of the requests that callers reported since the last accepted scrape.
     /// Used if the instance exports no request metrics.
-    reported: f64,
+    reported_requests: f64,
 }
 
 /// Scrape results for one interval.
 #[derive(Debug, Default)]
-pub(super) struct Entry {
+pub(super) struct IntervalScrapes {
     pub(super) succeeded: u32,
     pub(super) failed: u32,
-    dropped: u32,
+    /// Successful scrapes whose counters had reset or jumped implausibly.
+    discarded: u32,
     /// Time over which `requests` and the counter increases were measured.
     pub(super) seconds: f64,
     pub(super) requests: f64,
     /// Counter increases and gauge values.
     pub(super) metrics: BTreeMap<Metric, f64>,
+}
+
+/// The requests that an instance served during one interval.
+#[derive(Debug, Default)]
+pub(super) struct ServedTraffic {
+    pub(super) requests: Table,
+    /// Time over which `requests` was measured.
+    pub(super) seconds: f64,
 }
 
 impl InstanceScrapes {
@@ -72,16 +89,17 @@ impl InstanceScrapes {
             is_expensive: false,
             error: None,
             window: Window::new(LONG_WINDOW + MINUTE),
-            last: None,
-            counter_decreases: 0,
+            last_scrape: None,
+            consecutive_discards: 0,
             consecutive_failures: 0,
-            current: Entry::default(),
+            current: IntervalScrapes::default(),
             requests: Table::default(),
-            reported: 0.0,
+            reported_requests: 0.0,
         }
     }
 
-    pub(super) fn add(
+    /// Records the result of a scrape taken at `at`, a monotonic time.
+    pub(super) fn record(
         &mut self,
         at: Duration,
         result: Result<Scrape, ScrapeError>,
@@ -111,70 +129,80 @@ impl InstanceScrapes {
                 .filter(|(metric, _)| !metric.is_counter()),
         );
 
-        if let Some((earlier_at, earlier)) = &self.last {
-            let growth = scrape.since(earlier).filter(|growth| {
-                growth
+        if let Some((earlier_at, earlier)) = &self.last_scrape {
+            let increase = scrape.since(earlier).filter(|increase| {
+                increase
                     .requests
                     .rows()
                     .all(|row| row.sums.requests < REQUESTS_MAX)
             });
-            if let Some(growth) = growth {
+            if let Some(increase) = increase {
                 entry.seconds += at.saturating_sub(*earlier_at).as_secs_f64();
-                entry.requests += growth
-                    .served
-                    .map_or(self.reported, |_| growth.requests.requests() as f64);
-                for (metric, value) in growth.metrics {
+                entry.requests += increase.served.map_or(self.reported_requests, |_| {
+                    increase.requests.requests() as f64
+                });
+                for (metric, value) in increase.metrics {
                     *entry.metrics.entry(metric).or_default() += value;
                 }
-                methods.count(at, &growth.requests);
-                self.requests
-                    .merge(&growth.requests.renamed(|route| methods.name(route)));
+                methods.record(at, &increase.requests);
+                self.requests.merge(
+                    &increase
+                        .requests
+                        .renamed(|route| methods.tracked_name(route)),
+                );
             } else {
-                entry.dropped += 1;
-                self.counter_decreases += 1;
-                if self.counter_decreases <= COUNTER_DECREASES_MAX && !scrape.has_restarted(earlier)
+                entry.discarded += 1;
+                self.consecutive_discards += 1;
+                if self.consecutive_discards <= CONSECUTIVE_DISCARDS_MAX
+                    && !scrape.has_restarted(earlier)
                 {
                     return;
                 }
             }
         }
 
-        self.last = Some((at, scrape));
-        self.counter_decreases = 0;
-        self.reported = 0.0;
+        self.last_scrape = Some((at, scrape));
+        self.consecutive_discards = 0;
+        self.reported_requests = 0.0;
     }
 
-    /// Completes an interval, and returns the requests served and the seconds they cover.
-    pub(super) fn end_interval(&mut self, reported: f64) -> (Table, f64) {
-        self.reported += reported;
-        let served = (mem::take(&mut self.requests), self.current.seconds);
+    /// Completes an interval and returns the traffic that the instance served, which is empty if
+    /// its request counts are missing or unreliable. `reported_requests` is the instance's share of
+    /// the requests that callers reported during the interval.
+    pub(super) fn end_interval(&mut self, reported_requests: f64) -> ServedTraffic {
+        self.reported_requests += reported_requests;
+        let served = ServedTraffic {
+            requests: mem::take(&mut self.requests),
+            seconds: self.current.seconds,
+        };
         self.window.push(mem::take(&mut self.current));
-        if self.counts_requests() && !self.has_multiple_workers() {
+        if self.exports_request_counts() && !self.has_multiple_workers() {
             served
         } else {
-            Default::default()
+            ServedTraffic::default()
         }
     }
 
     pub(super) fn has_responded(&self) -> bool {
-        self.last.is_some()
+        self.last_scrape.is_some()
     }
 
     pub(super) fn is_unreadable(&self) -> bool {
-        self.is_selected && self.consecutive_failures >= FAILURES_MIN
+        self.is_selected && self.consecutive_failures >= UNREADABLE_AFTER_FAILURES
     }
 
-    pub(super) fn counts_requests(&self) -> bool {
-        self.last
+    pub(super) fn exports_request_counts(&self) -> bool {
+        self.last_scrape
             .as_ref()
             .is_some_and(|(_, scrape)| scrape.served.is_some())
     }
 
     pub(super) fn has_multiple_workers(&self) -> bool {
-        self.window.iter().map(|entry| entry.dropped).sum::<u32>() > DROPPED_MAX
+        self.window.iter().map(|entry| entry.discarded).sum::<u32>() > DISCARDS_PER_WINDOW_MAX
     }
 
-    pub(super) fn has_metrics(&self) -> bool {
+    /// Returns whether a scrape is in progress or was attempted within the window.
+    pub(super) fn has_recent_attempts(&self) -> bool {
         self.is_pending
             || self
                 .window

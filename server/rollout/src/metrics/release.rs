@@ -6,7 +6,7 @@ use trimtab_load::scrape::names::Metric;
 use trimtab_load::summary::median;
 use trimtab_registry::name::InstanceId;
 
-use super::instance::{Entry, InstanceScrapes};
+use super::instance::{InstanceScrapes, IntervalScrapes};
 use crate::finding::{MetricsGap, NoData, ScrapeFailure};
 use crate::step::{LONG_WINDOW, MINUTE};
 
@@ -31,7 +31,7 @@ pub(crate) struct ReleaseMetrics {
     pub(crate) seconds: f64,
     /// Median gauge values across instances.
     pub(crate) gauges: BTreeMap<Metric, Gauge>,
-    counts_requests: bool,
+    exports_request_counts: bool,
 }
 
 /// Requests served and counter increases over the same period.
@@ -60,7 +60,7 @@ impl ReleaseMetrics {
         let mut with_workers = 0;
         for (id, instance) in instances.clone() {
             release.instances += 1;
-            release.counts_requests |= instance.counts_requests();
+            release.exports_request_counts |= instance.exports_request_counts();
             release.is_unresponsive |= instance.is_unreadable();
             if instance.has_multiple_workers() {
                 with_workers += 1;
@@ -96,7 +96,7 @@ impl ReleaseMetrics {
         for metric in Metric::GAUGES {
             let instance_gauges: Vec<_> = instances
                 .clone()
-                .filter_map(|(_, instance)| gauges(instance, metric, intervals))
+                .filter_map(|(_, instance)| summarize_gauge(instance, metric, intervals))
                 .collect();
             if let Some(gauge) = median_gauge(&instance_gauges) {
                 release.gauges.insert(metric, gauge);
@@ -128,7 +128,7 @@ impl ReleaseMetrics {
         match self.problem.as_ref().or(control.problem.as_ref()) {
             Some(problem) => MetricsGap::Scrape(problem.clone()),
             None if self.instances.min(control.instances) == 0 => MetricsGap::NotConfigured,
-            None if control.counts_requests => MetricsGap::OnlyProbes,
+            None if control.exports_request_counts => MetricsGap::OnlyProbes,
             None => MetricsGap::NoRequestSeries,
         }
     }
@@ -141,7 +141,7 @@ impl Usage {
         self.counters.get(&metric).copied().unwrap_or(0.0)
     }
 
-    fn add(&mut self, entry: &Entry) {
+    fn add(&mut self, entry: &IntervalScrapes) {
         self.requests += entry.requests;
         for (metric, value) in &entry.metrics {
             if metric.is_counter() {
@@ -163,7 +163,7 @@ fn median_gauge(gauges: &[Gauge]) -> Option<Gauge> {
 /// Summarizes one instance's gauge, or returns `None` if there are too few samples.
 ///
 /// Each value is the minimum over a minute, or over a fifth of the window if that is shorter.
-fn gauges(instance: &InstanceScrapes, metric: Metric, intervals: u32) -> Option<Gauge> {
+fn summarize_gauge(instance: &InstanceScrapes, metric: Metric, intervals: u32) -> Option<Gauge> {
     let entries = instance.window.last(intervals);
     let values: Vec<_> = entries
         .filter_map(|entry| entry.metrics.get(&metric).copied())

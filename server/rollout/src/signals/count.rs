@@ -48,15 +48,15 @@ impl Count {
         self.step = Totals::default();
     }
 
-    /// Records an interval and returns its totals. See [`SequentialTest::add`].
-    pub(super) fn add(
+    /// Records an interval and returns its totals. See [`SequentialTest::record`].
+    pub(super) fn record(
         &mut self,
         threshold: Threshold,
         canary: Breakdown,
         control: Tally,
         requests: Sides<f64>,
     ) -> (Totals, Option<Tolerance>) {
-        let tolerance = self.test.add(threshold, &canary, control, requests);
+        let tolerance = self.test.record(threshold, &canary, control, requests);
         let tolerated =
             tolerance.map(|tolerance| Tally::new(tolerance.rate, 1.0) * canary.all.requests);
         let totals = Totals {

@@ -15,7 +15,7 @@ pub(crate) mod low_traffic;
 use std::collections::BTreeMap;
 
 use prost::Message;
-use trimtab_load::methods::METHODS_MAX;
+use trimtab_load::methods::{COMBINED_METHODS_MAX, METHODS_MAX};
 use trimtab_load::rate::Fault;
 use trimtab_load::table::{Row, Table};
 use trimtab_load::window::Window;
@@ -96,22 +96,22 @@ impl Comparison for Counts {
         self.unreachable = 0;
     }
 
-    fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
+    fn record(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         if context.is_after_step_back() {
             return Assessment::new(Classification::Skipped, NoData::JustSteppedBack);
         }
 
         let (evidence_before, _) = self.evidence(context);
         if interval.requests() > 0 {
-            self.add_all(context, interval);
-            self.add_methods(context, interval);
+            self.record_overall(context, interval);
+            self.record_methods(context, interval);
         }
 
         let (evidence, method) = self.evidence(context);
         let mut assessment = if evidence >= EVIDENCE_THRESHOLD {
-            self.worse(method)
+            self.report_worse(method)
         } else if let Some(rare_method) = self.failing_rare_method(context) {
-            self.worse(Some(rare_method))
+            self.report_worse(Some(rare_method))
         } else {
             self.assess_not_worse(context)
         };
@@ -158,13 +158,13 @@ impl Counts {
         }
     }
 
-    fn add_all(&mut self, context: &Context<'_>, interval: &Interval) {
+    fn record_overall(&mut self, context: &Context<'_>, interval: &Interval) {
         let faults = Sides::from_fn(|side| {
             let sample = &interval.sides[side];
             let ready = &context.ready[side];
             let is_ignored = |method: &str, _: &Row| self.settings.ignores(method);
             let mut faults = sample.faults(self.fault, ready.len() > 1, is_ignored);
-            self.outliers[side].add(&faults, sample.unattributed_requests(), ready);
+            self.outliers[side].record(&faults, sample.unattributed_requests(), ready);
 
             // Count requests when they start. After a shift, errors are reported right away, but
             // successful streams only when they complete.
@@ -173,20 +173,20 @@ impl Counts {
             faults
         });
 
-        let control = self.without_outlier(&faults.control);
+        let control = self.record_control_faults(&faults.control);
         let requests = self.expected_split(
             context,
             interval,
             Sides::new(faults.canary.all.requests, control.requests),
         );
         let threshold = self.settings.threshold;
-        let (totals, tolerance) = self
-            .state
-            .all
-            .add(threshold, faults.canary, control, requests);
+        let (totals, tolerance) =
+            self.state
+                .all
+                .record(threshold, faults.canary, control, requests);
         if self.fault == Fault::Failure {
             let bake = &mut self.state.bake;
-            bake.add(&totals.canary, tolerance, threshold);
+            bake.record(&totals.canary, tolerance, threshold);
         }
 
         match self.last_minute.newest_mut() {
@@ -206,11 +206,11 @@ impl Counts {
         }
     }
 
-    /// Returns the control's faults, excluding any outlier.
+    /// Records the control's faults and returns their tally, excluding any outlier.
     ///
     /// One faulty instance or sticky user would otherwise raise the threshold and mask a bad
     /// canary.
-    fn without_outlier(&mut self, control: &Breakdown) -> Tally {
+    fn record_control_faults(&mut self, control: &Breakdown) -> Tally {
         let mut recent = control.clone();
         recent.segments.retain(|segment, _| is_bucket_set(*segment));
         recent.merge(&self.control_users, DECAY);
@@ -234,7 +234,9 @@ impl Counts {
     ) -> Sides<f64> {
         // After the bake, load alone can cause some canary errors, but is unlikely to fail most
         // requests. Only collect evidence if the last minute's fault rate is above 50%.
-        if context.step.phase > Phase::Bake && self.minute().canary.all.mean() <= Some(0.5) {
+        if context.step.phase > Phase::Bake
+            && self.last_minute_totals().canary.all.mean() <= Some(0.5)
+        {
             return Sides::default();
         }
 
@@ -250,7 +252,7 @@ impl Counts {
         requests
     }
 
-    fn add_methods(&mut self, context: &Context<'_>, interval: &Interval) {
+    fn record_methods(&mut self, context: &Context<'_>, interval: &Interval) {
         let tables = interval.sides.as_ref().map(|sample| &sample.table);
 
         // Methods aren't reported per instance, so the only way to exclude one instance's faults is
@@ -268,9 +270,7 @@ impl Counts {
             .into_iter()
             .flat_map(|side| tables[side].methods())
         {
-            // Replicas select their tracked methods independently and change them over time, so
-            // there can be more than `METHODS_MAX` names.
-            let has_capacity = methods.len() < 5 * METHODS_MAX;
+            let has_capacity = methods.len() < COMBINED_METHODS_MAX;
             if !methods.contains_key(&**name) && has_capacity && !self.settings.ignores(name) {
                 methods.entry(name.to_string()).or_default().start_step();
             }
@@ -280,7 +280,7 @@ impl Counts {
             let faults = tables.map(|table| {
                 let mut faults = Breakdown::default();
                 for row in table.rows_for(name) {
-                    faults.count(row.set, row_faults(row, self.fault));
+                    faults.add(row.set, row_faults(row, self.fault));
                 }
                 faults
             });
@@ -291,7 +291,7 @@ impl Counts {
             }
             if !is_skipped {
                 let threshold = with_one_point_margin(self.settings.threshold);
-                count.add(threshold, faults.canary, faults.control.all, requests);
+                count.record(threshold, faults.canary, faults.control.all, requests);
             }
         }
     }
@@ -320,7 +320,7 @@ impl Counts {
         Some(method)
     }
 
-    fn worse(&self, method: Option<&str>) -> Assessment {
+    fn report_worse(&self, method: Option<&str>) -> Assessment {
         let method = method.or_else(|| self.main_method());
         let mut assessment = self.report(Classification::WorseCount, method);
 
@@ -328,19 +328,19 @@ impl Counts {
             .and_then(|method| self.state.methods.get(method))
             .unwrap_or(&self.state.all);
         if count.all_steps.total > count.step.canary.all.total {
-            assessment.add(Errors::WithEarlierSteps(count.all_steps));
+            assessment.add_finding(Errors::WithEarlierSteps(count.all_steps));
         }
 
         if self.fault == Fault::Failure && self.unreachable > 0 {
-            assessment.add(Errors::Unreachable(self.unreachable));
+            assessment.add_finding(Errors::Unreachable(self.unreachable));
         }
         let identities = self.identities.iter().filter(|(_, faults)| **faults > 0);
         if let Some((identity, _)) = identities.max_by_key(|(_, faults)| **faults) {
-            assessment.add(Errors::TopCaller(identity.clone()));
+            assessment.add_finding(Errors::TopCaller(identity.clone()));
         }
 
         if self.fault != Fault::Failure {
-            assessment.add(Finding::SuggestIgnore {
+            assessment.add_finding(Finding::SuggestIgnore {
                 signal: self.name,
                 detail: method.map(str::to_owned),
             });
@@ -350,12 +350,12 @@ impl Counts {
 
     fn assess_not_worse(&self, context: &Context<'_>) -> Assessment {
         let step = &self.state.all.step;
-        let mut assessment = if let Some(suspicion) = self.faulty_instance(context) {
+        let mut assessment = if let Some(suspicion) = self.report_faulty_instance(context) {
             suspicion
-        } else if self.minute().is_significantly_above_threshold() {
+        } else if self.last_minute_totals().is_significantly_above_threshold() {
             let classification = if context.step.phase > Phase::Bake
                 && self.last_minute.is_full()
-                && self.minute().is_worse()
+                && self.last_minute_totals().is_worse()
             {
                 Classification::WorseUnderLoad
             } else {
@@ -383,17 +383,18 @@ impl Counts {
             && assessment.classification < Classification::Inconclusive
             && let Some(outlier) = step.canary.outlier()
         {
-            assessment.add(Errors::OutlierExcluded(outlier));
+            assessment.add_finding(Errors::OutlierExcluded(outlier));
         } else if metric.exceeds_threshold && assessment.classification == Classification::Pass {
             let worst = step
                 .canary
                 .worst()
                 .filter(|segment| step.canary.without(*segment).mean() <= metric.threshold);
-            assessment.add(worst.map_or(Errors::WithinNoise, Errors::WithinThresholdWithout));
+            assessment
+                .add_finding(worst.map_or(Errors::WithinNoise, Errors::WithinThresholdWithout));
         }
         let cold = context.cold_start_failures;
         if self.fault == Fault::Failure && cold > 0 {
-            assessment.add(Errors::ColdStartsExcluded(cold));
+            assessment.add_finding(Errors::ColdStartsExcluded(cold));
         }
 
         assessment.metrics.push(metric);
@@ -403,10 +404,10 @@ impl Counts {
     fn unmet_bake_requirement(&self, context: &Context<'_>) -> Option<Assessment> {
         let step = &self.state.all.step;
         if context.step.relies_on_baseline {
-            bake::excess(self.fault, step)
+            bake::assess_excess(self.fault, step)
         } else if context.step.phase != Phase::Bake {
             None
-        } else if let Some(excess) = bake::excess(self.fault, step) {
+        } else if let Some(excess) = bake::assess_excess(self.fault, step) {
             Some(excess)
         } else if self.fault != Fault::Failure {
             None
@@ -417,7 +418,7 @@ impl Counts {
         }
     }
 
-    fn minute(&self) -> Totals {
+    fn last_minute_totals(&self) -> Totals {
         let mut minute = Totals::default();
         for totals in self.last_minute.iter() {
             minute.merge(totals);

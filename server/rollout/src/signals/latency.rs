@@ -4,7 +4,7 @@ mod tail;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trimtab_load::methods::METHODS_MAX;
+use trimtab_load::methods::COMBINED_METHODS_MAX;
 use trimtab_load::scrape::names::Metric;
 use trimtab_load::table::{Method, Row, Sums};
 use trimtab_load::threshold::Threshold;
@@ -70,10 +70,10 @@ impl Comparison for Latency {
         self.step = StepWindows::new();
     }
 
-    fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
+    fn record(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         if interval.requests() > 0 {
-            self.add_methods(context, interval);
-            self.step.add(context, interval);
+            self.record_methods(context, interval);
+            self.step.record(context, interval);
         }
 
         let mean = self.rule(context);
@@ -90,7 +90,8 @@ impl Comparison for Latency {
         let outlier = self.slow_instance(context);
         self.exclude_worst_instance(&mut comparison, outlier.clone());
         // Methods and percentiles aren't reported per instance, so a slow instance can't be
-        // excluded from them. While there is one, cap their result at inconclusive.
+        // excluded from them. While any instance is slow, their result can be no worse than
+        // inconclusive.
         detail.caveat = outlier.map(|outlier| (Classification::Inconclusive, outlier));
 
         let mut comparisons = vec![comparison];
@@ -141,7 +142,7 @@ impl Latency {
         }
     }
 
-    fn add_methods(&mut self, context: &Context<'_>, interval: &Interval) {
+    fn record_methods(&mut self, context: &Context<'_>, interval: &Interval) {
         let tables = interval.sides.as_ref().map(|sample| &sample.table);
         let names: BTreeSet<_> = tables
             .canary
@@ -154,7 +155,7 @@ impl Latency {
         let mut all = Observation::default();
         for name in names {
             let has_capacity =
-                self.bodies.len() < 5 * METHODS_MAX || self.bodies.contains_key(name);
+                self.bodies.len() < COMBINED_METHODS_MAX || self.bodies.contains_key(name);
             if !has_capacity || self.settings.ignores(name) {
                 continue;
             }
@@ -169,13 +170,13 @@ impl Latency {
                 for Row { set, sums, .. } in table.rows_for(name).iter().filter(is_timed) {
                     let micros =
                         sums.micros as f64 + f64::from(counts_body) * sums.body_micros as f64;
-                    latencies.count(*set, Tally::new(micros / 1e3, sums.requests as f64));
+                    latencies.add(*set, Tally::new(micros / 1e3, sums.requests as f64));
                 }
                 latencies
             });
 
             let series = self.step.methods.entry(name.clone()).or_default();
-            if let Some(observation) = series.add(context.clock.seen, &latencies) {
+            if let Some(observation) = series.record(context.clock.seen, &latencies) {
                 all.merge(observation);
             }
         }
@@ -292,10 +293,10 @@ impl StepWindows {
         }
     }
 
-    fn add(&mut self, context: &Context<'_>, interval: &Interval) {
+    fn record(&mut self, context: &Context<'_>, interval: &Interval) {
         let now = context.clock.seen;
         let loads = interval.sides.as_ref().map(|sample| &sample.load);
-        self.tails.add(now, loads);
+        self.tails.record(now, loads);
 
         let mut instances = Breakdown::default();
         for (id, load) in &interval.sides.canary.instances {
@@ -317,7 +318,7 @@ impl StepWindows {
                     load.requests as f64,
                 )
             });
-            self.estimate.add(now, &in_flight.map(Breakdown::from));
+            self.estimate.record(now, &in_flight.map(Breakdown::from));
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use trimtab_load::methods::METHODS_MAX;
+use trimtab_load::methods::COMBINED_METHODS_MAX;
 
 use super::Comparison;
 use super::series::{MeanComparison, Rule, Scope, Series};
@@ -55,7 +55,8 @@ pub(super) struct Assessor {
 impl Means {
     pub(super) fn new(
         signal: &'static str,
-        (observe, schedule): (ObserveFn, Schedule),
+        observe: ObserveFn,
+        schedule: Schedule,
         settings: Settings,
     ) -> Self {
         Self {
@@ -73,14 +74,14 @@ impl Comparison for Means {
         self.series.clear();
     }
 
-    fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
+    fn record(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         let observed = (self.observe)(context, interval, &self.settings);
         let blocker = observed.as_ref().err().cloned();
         for MeanSample { rule, sides } in observed.into_iter().flatten() {
-            if self.series.len() < 5 * METHODS_MAX || self.series.contains_key(&rule.name) {
+            if self.series.len() < COMBINED_METHODS_MAX || self.series.contains_key(&rule.name) {
                 let entry = self.series.entry(rule.name.clone());
                 let (known, series) = entry.or_insert_with(|| (rule.clone(), Series::default()));
-                series.add(context.clock.seen, &sides);
+                series.record(context.clock.seen, &sides);
                 *known = rule;
             }
         }
@@ -143,7 +144,7 @@ impl Assessor {
         if assessment.classification <= Classification::Skipped {
             for comparison in &others {
                 if let Some(caveat) = caveat_finding(comparison) {
-                    assessment.add(caveat);
+                    assessment.add_finding(caveat);
                 }
             }
         }
@@ -171,7 +172,7 @@ impl Assessor {
         let mut assessment = Assessment::new(comparison.classification, beyond);
 
         let signal = self.signal;
-        assessment.add(match &comparison.caveat {
+        assessment.add_finding(match &comparison.caveat {
             Some(caveat) => Mean::Caveat(caveat.clone()).into(),
             None if comparison.classification < Classification::WorseMean => {
                 Finding::NotSignificant

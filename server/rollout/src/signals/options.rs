@@ -44,7 +44,7 @@ fn check_threshold(entry: &str) -> Result<(), Invalid> {
         .parse::<SignalThreshold>()
         .map_err(|error| Invalid::new("threshold", entry, error.to_string()))?;
     let name = parsed.signal.as_str();
-    let signal = find("threshold", entry, name, |signal| {
+    let signal = find_signal("threshold", entry, name, |signal| {
         signal.threshold.is_some()
     })?;
 
@@ -69,11 +69,11 @@ fn check_ignore(entry: &str) -> Result<(), Invalid> {
         .map_err(|error| Invalid::new("ignore", entry, error.to_string()))?;
     let (name, ignored) = (parsed.signal.as_str(), parsed.scope.as_str());
     if ignored.is_empty() {
-        find("ignore", entry, name, |_| true)?;
+        find_signal("ignore", entry, name, |_| true)?;
         return Ok(());
     }
 
-    find("ignore", entry, name, Signal::has_methods)?;
+    find_signal("ignore", entry, name, Signal::has_methods)?;
     if !method::is_valid(ignored) {
         let rule =
             "must name a method as it appears in verdicts, such as 'success-rate:GET /items/*'";
@@ -141,7 +141,7 @@ fn with_ids_replaced(mut methods: Vec<String>) -> Vec<String> {
 }
 
 /// Looks up `name` among the `allowed` signals. The error lists the valid names.
-fn find(
+fn find_signal(
     field: &str,
     entry: &str,
     name: &str,
@@ -159,8 +159,8 @@ impl Signal {
     /// Returns the plan's settings for this signal, skipping entries that [`check_options`]
     /// rejects.
     pub(crate) fn settings(&self, plan: &Plan) -> Settings {
-        // Options for `error-rate` also apply to `success-rate`, which counts errors too and would
-        // otherwise fail on the ones that the plan allows.
+        // `success-rate` counts errors too, so it would fail on errors that the plan explicitly
+        // allows. To prevent that, it inherits the options for `error-rate`.
         let applies =
             |name: &str| name == self.name || (name == ERROR_RATE && self.name == SUCCESS_RATE);
         let overrides = plan

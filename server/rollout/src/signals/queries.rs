@@ -21,12 +21,12 @@ use crate::step::{OBSERVATIONS_MIN, Phase};
 pub(super) struct Queries {
     means: Means,
     /// Results so far, by query name.
-    windows: BTreeMap<String, Windows>,
+    windows: BTreeMap<String, QuerySummary>,
 }
 
 /// Summary of one query's results in this step.
 #[derive(Clone, Debug, Default)]
-struct Windows {
+struct QuerySummary {
     /// Number of windows that returned data.
     count: usize,
     /// Whether any window could have shown a regression. This stays `false` if a must-not-fall
@@ -39,14 +39,14 @@ struct Windows {
 impl Queries {
     pub(super) fn new(signal: &'static str, settings: Settings) -> Self {
         Self {
-            means: Means::new(signal, (observe, Schedule::AtEndOfBake), settings),
+            means: Means::new(signal, observe, Schedule::AtEndOfBake, settings),
             windows: BTreeMap::new(),
         }
     }
 
     /// Returns the query problem that is blocking the step, if any.
     fn blocker(&self, context: &Context<'_>, name: &str) -> Option<QueryError> {
-        let Windows {
+        let QuerySummary {
             count,
             can_be_worse,
             problem,
@@ -71,7 +71,7 @@ impl Comparison for Queries {
         self.windows.clear();
     }
 
-    fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
+    fn record(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         for result in &interval.query_results {
             let windows = self.windows.entry(result.name.clone()).or_default();
             windows.count += usize::from(result.values.is_ok());
@@ -82,7 +82,7 @@ impl Comparison for Queries {
             windows.problem = result.values.as_ref().err().cloned();
         }
 
-        let mut assessment = self.means.add(context, interval);
+        let mut assessment = self.means.record(context, interval);
         let mut names = context.rollout.plan.queries.iter();
         let blocker = names.find_map(|name| Some((name, self.blocker(context, name)?)));
         if let Some((name, blocker)) = blocker

@@ -53,8 +53,8 @@ impl Comparison for Requests {
         self.variance = 0.0;
     }
 
-    fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
-        self.count(context, interval);
+    fn record(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
+        self.record_traffic(context, interval);
 
         let metrics = &context.metrics;
         let unreadable = metrics
@@ -96,7 +96,7 @@ impl Requests {
         Self::decode(state).unwrap_or_default()
     }
 
-    fn count(&mut self, context: &Context<'_>, interval: &Interval) {
+    fn record_traffic(&mut self, context: &Context<'_>, interval: &Interval) {
         let Sides { canary, control } = &interval.sides;
         if assess_unusable_counts(context).is_some() {
             *self = Self::default();
@@ -127,6 +127,7 @@ impl Requests {
         self.variance = self.variance * decay + total_requests * minimum * (1.0 - minimum);
 
         let surplus = self.served.total - self.minimum;
+        // Allow two standard deviations, plus three requests to cover very small samples.
         let noise = 2.0 * self.variance.max(0.0).sqrt() + 3.0;
         if surplus < -noise {
             self.shortfall_intervals += 1;
@@ -171,8 +172,9 @@ fn assess_missing_traffic(context: &Context<'_>) -> Option<Assessment> {
         return Some(Assessment::new(Classification::Skipped, NoData::NoTraffic));
     }
 
-    // If the service has never had traffic, waiting won't help. Suspecting it at this point leads
-    // to a hold after five minutes in total.
+    // If the service has never had traffic, waiting won't help. A suspected canary is held after
+    // `SETTLING` intervals, so start suspecting it early enough for the hold to come at
+    // `LONG_WINDOW`.
     let classification = if clock.idle_intervals > LONG_WINDOW - SETTLING {
         Classification::Suspected
     } else {
@@ -180,7 +182,7 @@ fn assess_missing_traffic(context: &Context<'_>) -> Option<Assessment> {
     };
     let Sides { canary, control } = &context.metrics;
     let mut assessment = Assessment::new(classification, NoData::NoTraffic);
-    assessment.add(NoData::NoTrafficSource(canary.gap(control)));
+    assessment.add_finding(NoData::NoTrafficSource(canary.gap(control)));
     Some(assessment)
 }
 
@@ -208,8 +210,8 @@ fn too_few_in_step(context: &Context<'_>) -> Option<Assessment> {
     }
 
     let is_next_safe = plan.share(context.step.index + 1) <= SAFE_SHARE_MAX;
-    // A low-traffic service needn't wait if the next share is small and the baseline comparison
-    // protects it.
+    // If the next step's share is small and there is a baseline to detect regressions against, a
+    // low-traffic service can advance without waiting for more requests.
     if is_next_safe && context.has_baseline {
         return None;
     }
@@ -224,7 +226,7 @@ fn too_few_in_step(context: &Context<'_>) -> Option<Assessment> {
         let finding = NoData::TooFewInStep { requests, needed };
         let mut assessment = Assessment::new(Classification::TooFewRequests, finding);
         if let Some(problem) = &context.metrics.canary.problem {
-            assessment.add(NoData::Scrape(problem.clone()));
+            assessment.add_finding(NoData::Scrape(problem.clone()));
         }
         assessment
     })

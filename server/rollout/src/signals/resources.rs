@@ -61,7 +61,7 @@ struct GaugeCheck {
 type Observations = Result<Vec<MeanSample>, NoData>;
 
 pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
-    let releases = releases(context)?;
+    let releases = comparable_releases(context)?;
     let rates = releases.map(|release| release.window.requests / release.seconds);
     let load = rates.canary / rates.control;
     if !has_series(releases, Metric::Cpu) {
@@ -129,18 +129,18 @@ fn reported_outgoing_requests(interval: &Interval, threshold: Threshold) -> Vec<
         let failed =
             |side| Tally::new(requests(side).errors as f64, requests(side).requests as f64);
         [
-            detail(
+            detail_sample(
                 per_request_rule(&noun, threshold),
                 Sides::from_fn(per_request_tally),
             ),
-            detail(error_rate_rule(&noun, threshold), Sides::from_fn(failed)),
+            detail_sample(error_rate_rule(&noun, threshold), Sides::from_fn(failed)),
         ]
     });
     observed.collect()
 }
 
 fn scraped_outgoing_requests(context: &Context<'_>, settings: &Settings) -> Observations {
-    let releases = releases(context)?;
+    let releases = comparable_releases(context)?;
     let mut observed = Vec::new();
     let peers = Peer::ALL.into_iter();
     for peer in peers.filter(|peer| has_series(releases, Metric::Outgoing(*peer))) {
@@ -162,7 +162,7 @@ fn scraped_outgoing_requests(context: &Context<'_>, settings: &Settings) -> Obse
 
 /// Checks for leaks. A gauge must be both high and still growing, so a full pool or cache passes.
 pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
-    let releases = releases(context)?;
+    let releases = comparable_releases(context)?;
     let observed = GAUGES.into_iter().filter_map(|check| {
         let metric = check.metric;
         let gauges = releases.map(|release| release.gauges.get(&metric)).both()?;
@@ -173,7 +173,7 @@ pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -
         let noun = metric.noun();
         let increase = check.increase_min.max(gauges.control.now / 10.0);
         let mut rule = Rule::new(noun, Quantity::Gauge(noun), check.unit, threshold);
-        rule.ages = 1;
+        rule.age_limit = 1;
 
         let gauge = gauges.canary;
         if gauge.now - gauge.first <= increase {
@@ -190,7 +190,7 @@ pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -
 }
 
 pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
-    let releases = releases(context)?;
+    let releases = comparable_releases(context)?;
     let counters = Selector::parse_all(&context.rollout.plan.counters).unwrap_or_default();
     let observed = counters.iter().enumerate().map(|(index, counter)| {
         let metric = Metric::Named(index);
@@ -216,7 +216,7 @@ pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings)
 }
 
 /// Returns both releases' metrics, or the reason they can't be compared.
-fn releases<'a>(context: &'a Context<'_>) -> Result<Sides<&'a ReleaseMetrics>, NoData> {
+fn comparable_releases<'a>(context: &'a Context<'_>) -> Result<Sides<&'a ReleaseMetrics>, NoData> {
     let releases = context.metrics.as_ref();
     let mut unusable = Side::BOTH
         .into_iter()
@@ -281,12 +281,12 @@ fn observe(
     releases: Sides<&ReleaseMetrics>,
     tally: impl Fn(&ReleaseMetrics) -> Tally,
 ) -> MeanSample {
-    detail(rule, releases.map(tally))
+    detail_sample(rule, releases.map(tally))
 }
 
 /// Creates a sample with `Scope::Detail`, which requires stronger evidence because a few events can
 /// dominate the mean.
-fn detail(rule: Rule, tallies: Sides<Tally>) -> MeanSample {
+fn detail_sample(rule: Rule, tallies: Sides<Tally>) -> MeanSample {
     let scope = Scope::Detail;
     let sides = tallies.map(Into::into);
     let rule = Rule { scope, ..rule };

@@ -9,7 +9,7 @@ mod findings;
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
-use trimtab_load::methods::METHODS_MAX;
+use trimtab_load::methods::{COMBINED_METHODS_MAX, METHODS_MAX};
 use trimtab_load::samples::{SampleKey, Samples};
 use trimtab_load::table::{Row, Sums};
 use trimtab_load::threshold::Threshold;
@@ -28,7 +28,7 @@ use crate::statistics::tally::{Breakdown, Tally, instance_segment};
 use crate::step::{MINUTE, Phase};
 
 /// Limits on the number of `(method, status)` pairs, and on the features tracked for each.
-const KINDS_MAX: usize = 5 * METHODS_MAX;
+const KINDS_MAX: usize = COMBINED_METHODS_MAX;
 const FEATURES_MAX: usize = 32;
 
 /// Maximum number of sample rows buffered for one release while waiting for the other.
@@ -54,6 +54,7 @@ const RECENT_DECAY: f64 = 1.0 - 1.0 / MINUTE as f64;
 
 #[derive(Debug)]
 pub(super) struct Responses {
+    /// This signal's share of the false rollback budget.
     weight: f64,
     settings: Settings,
     kinds: BTreeMap<(String, Status), Kind>,
@@ -159,12 +160,12 @@ impl Comparison for Responses {
         self.methods.clear();
     }
 
-    fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
+    fn record(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
         let evidence_before = self.evidence(context);
         self.add_samples(context, interval);
 
         let evidence = self.evidence(context);
-        let ranked = self.ranked();
+        let ranked = self.ranked_features();
         let find =
             |predicate: &dyn Fn(&Count) -> bool| ranked.iter().find(|each| predicate(each.count));
         let worse = match ranked.first() {
@@ -173,7 +174,7 @@ impl Comparison for Responses {
         };
         let assessment = if let Some(worse) = worse {
             self.report_missing_feature(Classification::WorseCount, *worse)
-        } else if let Some(suspicion) = self.faulty_instance() {
+        } else if let Some(suspicion) = self.report_faulty_instance() {
             suspicion
         } else if let Some(inconclusive) = find(&|count| may_be_missing(context, count)) {
             self.report_missing_feature(Classification::Inconclusive, *inconclusive)
@@ -191,16 +192,20 @@ impl Comparison for Responses {
     }
 
     fn state(&self) -> Vec<u8> {
-        let features = self.ranked().into_iter().take(STORED_MAX).map(|each| {
-            let mut count = each.count.clone();
-            count.keep_worst(STORED_MAX);
-            StoredFeature {
-                method: each.method.to_owned(),
-                status: each.status.number(),
-                name: each.name.to_owned(),
-                count,
-            }
-        });
+        let features = self
+            .ranked_features()
+            .into_iter()
+            .take(STORED_MAX)
+            .map(|each| {
+                let mut count = each.count.clone();
+                count.keep_worst(STORED_MAX);
+                StoredFeature {
+                    method: each.method.to_owned(),
+                    status: each.status.number(),
+                    name: each.name.to_owned(),
+                    count,
+                }
+            });
         let state = State {
             step: self.step.clone(),
             features: features.collect(),
@@ -220,20 +225,20 @@ impl Responses {
             let kind = kinds.entry(key).or_insert_with(Kind::new);
             kind.features.insert(stored.name, stored.count);
         }
-        for lost_feature in state.missing_in_control {
+        for missing_feature in state.missing_in_control {
             let key = (
-                lost_feature.method,
-                Status::from_number(lost_feature.status),
+                missing_feature.method,
+                Status::from_number(missing_feature.status),
             );
             let kind = kinds.entry(key).or_insert_with(Kind::new);
             // The feature needs a count, or it would never be reevaluated and couldn't recover.
-            let count = kind.features.entry(lost_feature.name.clone());
+            let count = kind.features.entry(missing_feature.name.clone());
             count.or_insert_with(|| kind.never_missing.clone());
             kind.recent.insert(
-                lost_feature.name,
-                Sides::new(lost_feature.canary, lost_feature.control),
+                missing_feature.name,
+                Sides::new(missing_feature.canary, missing_feature.control),
             );
-            kind.traffic_fraction = lost_feature.traffic_fraction;
+            kind.traffic_fraction = missing_feature.traffic_fraction;
         }
 
         Self {
@@ -258,12 +263,12 @@ impl Responses {
             kind.traffic_fraction = kind.traffic_fraction * RECENT_DECAY + fraction;
         }
 
-        let missing = count(canary_samples.rows(), |sample_key| {
+        let missing = tally_missing(canary_samples.rows(), |sample_key| {
             !sample_key.missing_features.is_empty()
         });
-        self.outliers.add(&missing, 0.0, &context.ready.canary);
-        self.step.add(&canary_samples, &interval.sides.canary);
-        self.add_methods(&canary_samples, &interval.sides.canary);
+        self.outliers.record(&missing, 0.0, &context.ready.canary);
+        self.step.record(&canary_samples, &interval.sides.canary);
+        self.record_methods(&canary_samples, &interval.sides.canary);
     }
 
     /// Buffers an interval's samples by method and status, and returns the canary's samples.
@@ -297,17 +302,17 @@ impl Responses {
     }
 
     /// Records which methods the canary served, and whether each was sampled.
-    fn add_methods(&mut self, samples: &Samples, requests: &Sample) {
+    fn record_methods(&mut self, samples: &Samples, requests: &Sample) {
         let with_successes = requests
             .table
             .methods()
             .filter(|(name, rows)| ***name != *OTHER && rows.iter().any(Row::is_success))
             .map(|(name, _)| (&**name, false));
-        let sample_key = samples
+        let with_samples = samples
             .rows()
             .map(|(sample_key, _)| (&*sample_key.method, true));
 
-        for (name, has_sample) in with_successes.chain(sample_key) {
+        for (name, has_sample) in with_successes.chain(with_samples) {
             let has_capacity = self.methods.len() < KINDS_MAX || self.methods.contains_key(name);
             if has_capacity && !self.settings.ignores(name) {
                 *self.methods.entry(name.to_owned()).or_default() |= has_sample;
@@ -318,8 +323,8 @@ impl Responses {
     /// Estimates how much of the control's traffic is affected by missing features.
     fn control_loss(&self) -> Option<ControlFeatureLoss> {
         let first = self.missing_in_control().next()?;
-        let fractions = self.missing_in_control().filter_map(|lost_feature| {
-            Some(lost_feature.control.mean()? * lost_feature.traffic_fraction.mean()?)
+        let fractions = self.missing_in_control().filter_map(|missing_feature| {
+            Some(missing_feature.control.mean()? * missing_feature.traffic_fraction.mean()?)
         });
         Some(ControlFeatureLoss {
             fraction: fractions.sum(),
@@ -350,7 +355,7 @@ impl Responses {
     }
 
     /// Returns every feature that was missing from a sample, strongest evidence first.
-    fn ranked(&self) -> Vec<Feature<'_>> {
+    fn ranked_features(&self) -> Vec<Feature<'_>> {
         let features = self.kinds.iter().flat_map(|((method, status), kind)| {
             kind.features.iter().map(|(name, count)| Feature {
                 method,
@@ -416,10 +421,10 @@ impl Kind {
 
         let samples = std::mem::take(&mut self.pending);
         let rows = samples.canary.rows().chain(samples.control.rows());
-        let lost_feature: BTreeSet<_> = rows
+        let missing_names: BTreeSet<_> = rows
             .flat_map(|(sample_key, _)| &sample_key.missing_features)
             .collect();
-        for name in lost_feature {
+        for name in missing_names {
             if self.features.len() < FEATURES_MAX && !self.features.contains_key(name) {
                 let earlier = if is_field(name) {
                     &self.never_missing_field
@@ -436,14 +441,14 @@ impl Kind {
                 let rows = side
                     .rows()
                     .filter(|(sample_key, _)| sample_key.has_fields || !is_field);
-                count(rows, |sample_key| {
+                tally_missing(rows, |sample_key| {
                     name.is_some_and(|name| sample_key.missing_features.contains(name))
                 })
             });
 
             let totals = missing.as_ref().map(|side| side.all);
             if totals.map(Tally::mean).both().is_some() {
-                feature_count.add(
+                feature_count.record(
                     settings.threshold,
                     missing.canary,
                     totals.control,
@@ -464,7 +469,7 @@ impl Kind {
 }
 
 impl StepTotals {
-    fn add(&mut self, samples: &Samples, requests: &Sample) {
+    fn record(&mut self, samples: &Samples, requests: &Sample) {
         let mut by_method = BTreeMap::<&str, Tally>::new();
         for (sample_key, responses) in samples.rows() {
             self.samples += responses;
@@ -488,14 +493,14 @@ fn is_field(name: &str) -> bool {
 }
 
 /// Tallies the samples that match `is_missing`, segmented by instance and bucket set.
-fn count<'a>(
+fn tally_missing<'a>(
     samples: impl Iterator<Item = (&'a SampleKey, u64)>,
     is_missing: impl Fn(&SampleKey) -> bool,
 ) -> Breakdown {
     let mut missing = Breakdown::default();
     for (sample_key, responses) in samples {
         let tally = Tally::new(is_missing(sample_key).into(), 1.0) * responses as f64;
-        missing.count(sample_key.set, tally);
+        missing.add(sample_key.set, tally);
         if let Some(id) = &sample_key.instance {
             *missing.segments.entry(instance_segment(id)).or_default() += tally;
         }

@@ -24,7 +24,7 @@ use crate::step::{self, LONG_WINDOW, Phase};
 const EVENT_WINDOW: Duration = Duration::from_secs(30);
 
 /// The alternative hypothesis: canary instances exit this many times as often as the control's.
-const RATIO: f64 = 20.0;
+const ALTERNATIVE_RATIO: f64 = 20.0;
 
 /// Lower bound on the canary's expected share of events. Instance counts alone would understate it,
 /// because one event can cover many instances of a large control.
@@ -50,7 +50,7 @@ impl Restarts {
 }
 
 impl Comparison for Restarts {
-    fn add(&mut self, context: &Context<'_>, _: &Interval) -> Assessment {
+    fn record(&mut self, context: &Context<'_>, _: &Interval) -> Assessment {
         for side in Side::BOTH {
             let running = context.instances[side]
                 .iter()
@@ -72,11 +72,11 @@ impl Comparison for Restarts {
         let instances = self.instances.map(|count| count as f64);
         let fraction =
             (instances.canary / (instances.canary + instances.control)).max(EVENT_FRACTION_MIN);
-        let expected = f64::from(events(&control)) * fraction / (1.0 - fraction);
+        let expected = f64::from(count_events(&control)) * fraction / (1.0 - fraction);
 
         let window = step::interval(&context.rollout.plan) * LONG_WINDOW;
-        let is_excessive = events(&canary) >= EVENTS_MIN
-            && f64::from(events(&canary)) > f64::from(EVENTS_MIN) * expected
+        let is_excessive = count_events(&canary) >= EVENTS_MIN
+            && f64::from(count_events(&canary)) > f64::from(EVENTS_MIN) * expected
             && context.now.abs_diff(last.exit.at) < window;
 
         let counted_restarts = if instances.canary > 1.0 {
@@ -87,9 +87,10 @@ impl Comparison for Restarts {
         let is_one_instance = counted_restarts.is_empty();
 
         // Ignore the first event, since a single restart doesn't indicate a bad release.
-        let counted_events = (events(&counted_restarts) - 1).max(0);
-        let likelihood_ratio = RATIO.powi(counted_events)
-            / (RATIO * fraction + 1.0 - fraction).powi(counted_events + events(&control));
+        let counted_events = (count_events(&counted_restarts) - 1).max(0);
+        let likelihood_ratio = ALTERNATIVE_RATIO.powi(counted_events)
+            / (ALTERNATIVE_RATIO * fraction + 1.0 - fraction)
+                .powi(counted_events + count_events(&control));
         let evidence = likelihood_ratio * self.weight / context.rollout.canaries.len() as f64;
 
         let classification = if evidence >= EVIDENCE_THRESHOLD {
@@ -113,25 +114,28 @@ impl Comparison for Restarts {
 }
 
 /// Groups restarts into events, and returns the number of events.
-fn events(restarts: &[&Restart]) -> i32 {
+fn count_events(restarts: &[&Restart]) -> i32 {
     let mut events = 0;
     let mut started = Timestamp::UNIX_EPOCH;
-    let mut ended = BTreeSet::new();
+    let mut exited_instances = BTreeSet::new();
     for Restart { instance, exit, .. } in restarts {
         // A second exit of the same instance always starts a new event.
-        if events == 0 || exit.at.abs_diff(started) > EVENT_WINDOW || ended.contains(instance) {
+        if events == 0
+            || exit.at.abs_diff(started) > EVENT_WINDOW
+            || exited_instances.contains(instance)
+        {
             events += 1;
             started = exit.at;
-            ended.clear();
+            exited_instances.clear();
         }
-        ended.insert(instance);
+        exited_instances.insert(instance);
     }
     events
 }
 
 /// Caps the worst instance's restarts at the runner-up's count, in case its machine is faulty.
 fn without_outlier<'a>(restarts: &[&'a Restart]) -> Vec<&'a Restart> {
-    let mut counts = by_instance(restarts);
+    let mut counts = count_by_instance(restarts);
     let mut sorted: Vec<usize> = counts.values().copied().collect();
     sorted.sort_unstable();
     let next_worst = sorted.into_iter().nth_back(1).unwrap_or(0);
@@ -144,7 +148,7 @@ fn without_outlier<'a>(restarts: &[&'a Restart]) -> Vec<&'a Restart> {
     counted.collect()
 }
 
-fn by_instance<'a>(restarts: &[&'a Restart]) -> BTreeMap<&'a InstanceId, usize> {
+fn count_by_instance<'a>(restarts: &[&'a Restart]) -> BTreeMap<&'a InstanceId, usize> {
     let mut counts = BTreeMap::new();
     for restart in restarts {
         *counts.entry(&restart.instance).or_default() += 1;
@@ -161,7 +165,7 @@ fn finding(context: &Context<'_>, canary: &[&Restart], control_restarts: usize) 
     let code = canary.iter().rev().find_map(|restart| restart.exit.code);
 
     Finding::Restarts {
-        instances: by_instance(canary).into_keys().cloned().collect(),
+        instances: count_by_instance(canary).into_keys().cloned().collect(),
         restarts: Sides::new(canary.len(), control_restarts),
         exit_code: code,
         problem,

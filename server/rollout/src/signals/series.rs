@@ -50,7 +50,7 @@ pub(super) struct Rule {
     pub(super) must_not_fall: bool,
     pub(super) scope: Scope,
     /// Only observations less than this many intervals old contribute to the mean.
-    pub(super) ages: u32,
+    pub(super) age_limit: u32,
     /// Extra tolerance added to the threshold. Ignored if `must_not_fall` is set.
     pub(super) allowance: f64,
     /// A cap on the classification's severity, and the reason for it.
@@ -95,6 +95,7 @@ pub(super) trait Measurements {
 /// Each observation spans as many intervals as it takes for both releases to receive traffic.
 #[derive(Debug, Default)]
 pub(super) struct Series {
+    /// Accumulates intervals until both releases have received traffic.
     pending: Sides<Breakdown>,
     /// Observations and the intervals in which they completed, oldest first.
     window: VecDeque<(u32, Observation)>,
@@ -115,6 +116,7 @@ pub(super) struct Observation {
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {
     series: &'a Series,
+    /// The current interval, counted from the first that this leader observed in the step.
     now: u32,
     without: Option<Segment>,
 }
@@ -136,7 +138,7 @@ impl Rule {
             threshold,
             must_not_fall: false,
             scope: Scope::AllRequests,
-            ages: u32::MAX,
+            age_limit: u32::MAX,
             allowance: 0.0,
             caveat: None,
         }
@@ -149,7 +151,7 @@ impl Rule {
         context: &Context<'_>,
         measurements: &impl Measurements,
     ) -> Option<MeanComparison> {
-        let values = measurements.values(0..self.ages)?;
+        let values = measurements.values(0..self.age_limit)?;
         let threshold = self.threshold_for(values);
         let has_enough_data = measurements.count() >= OBSERVATIONS_MIN;
         let exceeds_threshold = self.exceeds_threshold(values);
@@ -261,7 +263,7 @@ impl Rule {
 
 impl Series {
     /// Records an interval, and returns the observation that it completes, if any.
-    pub(super) fn add(&mut self, now: u32, interval: &Sides<Breakdown>) -> Option<&Observation> {
+    pub(super) fn record(&mut self, now: u32, interval: &Sides<Breakdown>) -> Option<&Observation> {
         for side in Side::BOTH {
             self.pending[side].merge(&interval[side], 1.0);
         }
@@ -278,10 +280,10 @@ impl Series {
             .chain(pending.control.segments.keys());
         let without = |segment: &Segment| {
             let rest = pending.as_ref().map(|side| side.without(*segment));
-            (*segment, matched(rest))
+            (*segment, equalize_weights(rest))
         };
         let observation = Observation {
-            all: matched(pending.as_ref().map(|side| side.all)),
+            all: equalize_weights(pending.as_ref().map(|side| side.all)),
             without: segments.map(without).collect(),
         };
 
@@ -361,7 +363,7 @@ impl Series {
 
 /// Scales both tallies to the same weight: half the harmonic mean of their request counts, as in
 /// the Mantel-Haenszel estimator (1959).
-fn matched(tallies: Sides<Tally>) -> Sides<Tally> {
+fn equalize_weights(tallies: Sides<Tally>) -> Sides<Tally> {
     let Sides { canary, control } = tallies.map(|tally| tally.requests);
     let weight = canary * control / (canary + control).max(f64::MIN_POSITIVE);
     tallies.map(|tally| tally.scaled_to(weight))

@@ -81,8 +81,8 @@ pub(super) fn size(
         .map(|(name, _)| name)
         .filter(|method| !settings.ignores(method))
         .collect();
-    // Samples name even the methods that the table merges into "other", so any newly compressed
-    // method could be part of that row.
+    // The table merges rare methods into "other", whereas response samples keep every method's
+    // name. Any newly compressed method could therefore be part of the "other" row.
     let is_compressed = |method: &str| {
         let mut compressed = interval.newly_compressed.iter();
         compressed.any(|name| name == method || method == OTHER)
@@ -111,7 +111,7 @@ fn response_bytes(rows: &[Row]) -> Breakdown {
     let mut bytes = Breakdown::default();
     for row in rows.iter().filter(|row| row.status == Status::OK) {
         let tally = Tally::new(row.sums.bytes as f64, row.sums.requests as f64);
-        bytes.count(row.set, tally);
+        bytes.add(row.set, tally);
     }
     bytes
 }

@@ -18,8 +18,8 @@ pub(super) struct ControlRate {
     /// Exponentially weighted fault tally.
     #[prost(message, required, tag = "1")]
     recent: Tally,
-    /// Tally of the latest run of intervals that were healthy enough to make `recent` look like an
-    /// outage. Empty if there is no such run.
+    /// Tally of the latest consecutive intervals whose fault rate is so far below `recent` that
+    /// `recent` probably reflects a past outage. Empty if there are no such intervals.
     #[prost(message, required, tag = "2")]
     recovered: Tally,
     /// The number of intervals in `recovered`.
@@ -36,7 +36,7 @@ impl ControlRate {
     /// Records an interval and returns its weight.
     ///
     /// The weight is below 1 during an outage, to limit the effect on the normal rate.
-    pub(super) fn add(&mut self, interval: Tally) -> f64 {
+    pub(super) fn record(&mut self, interval: Tally) -> f64 {
         let faults_max = interval.requests * outage_rate(self.recent) + FAULT_ALLOWANCE;
         let weight = (faults_max / interval.total).min(1.0);
 
@@ -51,7 +51,7 @@ impl ControlRate {
 
     /// Forgets a long outage one minute after it ends, so that its faults can't mask a bad canary.
     ///
-    /// Call after [`Self::add`] with the same interval.
+    /// Call after [`Self::record`] with the same interval.
     pub(super) fn discard_outage(&mut self, interval: Tally) {
         let recovered = std::mem::take(&mut self.recovered) + interval;
         let intervals = std::mem::take(&mut self.recovered_intervals) + 1;
@@ -72,7 +72,7 @@ impl ControlRate {
     ///
     /// This is the normal rate, unless the control exceeds it by about two standard deviations. An
     /// outage like that affects the canary too, so the interval's own rate is used instead.
-    pub(super) fn during(&self, interval: Tally) -> Option<f64> {
+    pub(super) fn rate_during(&self, interval: Tally) -> Option<f64> {
         let expected = self.baseline()? * interval.requests;
         if interval.total > expected + 2.0 * (expected + 1.0).sqrt() {
             interval.mean()

@@ -18,8 +18,8 @@ use crate::step::{LONG_WINDOW, MINUTE, SETTLING};
 /// a rollback.
 const FAULTS_MIN: f64 = 4.0;
 
-/// An outlier is only excluded while its peers serve at least this fraction of what it serves.
-const OTHERS_TRAFFIC_MIN: f64 = 0.25;
+/// Minimum ratio of the peers' traffic to an outlier's traffic for the outlier to be excluded.
+const PEER_TRAFFIC_RATIO_MIN: f64 = 0.25;
 
 /// A sliding window for each ready instance with recent faults.
 ///
@@ -39,7 +39,7 @@ impl Outliers {
     ///
     /// `unattributed` counts successful requests reported without an instance, which are spread
     /// evenly across the `ready` instances.
-    pub(crate) fn add(&mut self, faults: &Breakdown, unattributed: f64, ready: &[&Instance]) {
+    pub(crate) fn record(&mut self, faults: &Breakdown, unattributed: f64, ready: &[&Instance]) {
         let mut earlier_windows = std::mem::take(&mut self.0);
         for id in ready.iter().map(|instance| instance.id()) {
             let named = faults.segments.get(&instance_segment(id)).copied();
@@ -109,7 +109,7 @@ impl Outliers {
     pub(crate) fn outlier_tally(&self, faults: &Breakdown) -> Tally {
         let segments = self
             .confirmed()
-            .filter(|(id, _)| self.others_have_traffic(id))
+            .filter(|(id, _)| self.peers_have_traffic(id))
             .filter_map(|(id, _)| faults.segments.get(&instance_segment(id)));
         let worst = segments.max_by(|a, b| a.total.total_cmp(&b.total));
         worst.copied().unwrap_or_default()
@@ -117,10 +117,10 @@ impl Outliers {
 
     /// Returns whether an instance's peers, which may have been ejected, carry enough traffic to
     /// evaluate.
-    fn others_have_traffic(&self, id: &InstanceId) -> bool {
+    fn peers_have_traffic(&self, id: &InstanceId) -> bool {
         self.0.get(id).is_some_and(|window| {
             let PeerComparison { own, others } = sum(window.last(MINUTE / 4).copied());
-            others.requests >= OTHERS_TRAFFIC_MIN * own.requests
+            others.requests >= PEER_TRAFFIC_RATIO_MIN * own.requests
         })
     }
 }

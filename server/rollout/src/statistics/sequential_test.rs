@@ -37,10 +37,10 @@ const WEALTH_MAX: f64 = 1e12;
 
 /// Factor by which leave-one-out tests need less evidence. The overall test establishes
 /// significance, so they only have to show that one segment isn't the sole cause.
-const REST_FACTOR: f64 = 20.0;
+const LEAVE_ONE_OUT_FACTOR: f64 = 20.0;
 
-/// Capital added per step and per interval, so that late regressions can still be detected. Five
-/// steps plus one hour add up to 1.
+/// Capital added per step and per interval, so that late regressions can still be detected. A
+/// one-hour rollout with five steps receives a total capital of 1.
 const STEP_CAPITAL: f64 = 0.1;
 const INTERVAL_CAPITAL: f64 = 1.0 / 1_440.0;
 
@@ -98,16 +98,16 @@ impl SequentialTest {
     /// `requests` is each release's traffic across all methods. It sets the expected split of
     /// faults, even when only one release served a rare method. Pass zeros to collect no evidence
     /// from the interval.
-    pub(crate) fn add(
+    pub(crate) fn record(
         &mut self,
         threshold: Threshold,
         canary: &Breakdown,
         control: Tally,
         requests: Sides<f64>,
     ) -> Option<Tolerance> {
-        let weight = self.control.add(control);
+        let weight = self.control.record(control);
         self.control.discard_outage(control);
-        let control_rate = self.control.during(control)?;
+        let control_rate = self.control.rate_during(control)?;
         let rate = threshold.above(control_rate);
 
         if canary.all.requests + control.total > 0.0 && requests.canary > 0.0 {
@@ -177,7 +177,7 @@ impl SequentialTest {
     pub(crate) fn evidence(&self) -> f64 {
         let rests = self.without.values().filter(|rest| rest.idle <= SETTLING);
         rests
-            .map(|rest| REST_FACTOR * rest.evidence())
+            .map(|rest| LEAVE_ONE_OUT_FACTOR * rest.evidence())
             .fold(self.overall.evidence(), f64::min)
     }
 

@@ -136,7 +136,7 @@ impl Sum for Tally {
 
 impl Breakdown {
     /// Adds `tally` to the total, and to its bucket set's segment if it has one.
-    pub(crate) fn count(&mut self, set: Option<u8>, tally: Tally) {
+    pub(crate) fn add(&mut self, set: Option<u8>, tally: Tally) {
         self.all += tally;
         if let Some(set) = set {
             *self.segments.entry(set.into()).or_default() += tally;

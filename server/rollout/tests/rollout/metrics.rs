@@ -137,7 +137,7 @@ impl Bake {
                 }
                 self.analyzer.add_scrape(target, self.now, parser.finish());
             }
-            self.analyzer.add(
+            self.analyzer.record(
                 registry,
                 &rollout,
                 std::slice::from_ref(&self.reported),

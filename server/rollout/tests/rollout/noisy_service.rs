@@ -122,7 +122,7 @@ impl Service {
                 Duration::from_secs(binomial(&mut self.random, load.requests, 0.12 * slowdown));
             if self.case.reports_latencies {
                 service
-                    .tables
+                    .method_tables
                     .insert(Some(group.clone()), self.table(&mut load, slowdown));
             }
             service.groups.insert(Some(group), load);

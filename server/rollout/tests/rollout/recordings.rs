@@ -146,7 +146,7 @@ fn bake(names: [&str; 2]) -> Vec<SignalResult> {
                 parser.finish().map_err(|_| ScrapeError::Timeout),
             );
         }
-        analyzer.add(
+        analyzer.record(
             &log.registry,
             &rollout,
             &[ServiceLoad::default()],

@@ -196,7 +196,7 @@ impl Service<'_> {
 pub(crate) fn count(service: &mut ServiceLoad, instance: &Instance, method: &str, row: Row) {
     let (group, latency) = (instance.group(), Duration::from_micros(row.sums.micros));
     service
-        .tables
+        .method_tables
         .entry(Some(group.clone()))
         .or_default()
         .add(method, row);
@@ -204,7 +204,7 @@ pub(crate) fn count(service: &mut ServiceLoad, instance: &Instance, method: &str
     group_load.sticky_requests += row.set.map_or(0, |_| row.sums.requests);
     if row.is_success() {
         let each = latency / row.sums.requests as u32;
-        (0..row.sums.requests).for_each(|_| group_load.latencies.count(each));
+        (0..row.sums.requests).for_each(|_| group_load.latencies.record(each));
     }
     let instances = service.instances.entry(group.clone()).or_default();
     let request = Load::from_status(row.status, row.sums.requests);

@@ -77,7 +77,7 @@ impl Caller {
         let now = self.start + Duration::from_secs_f64(60.0 * at.minute.max(0.0));
         if at.share > 0.0
             && matches!(row.status.outcome(), Outcome::Success | Outcome::Redirect)
-            && self.sampler.wants(kind, is_canary, now, random)
+            && self.sampler.should_sample(kind, is_canary, now, random)
             && let Some(comparison) = self.sampler.compare(kind, is_canary, &features())
         {
             let sample_key = SampleKey {

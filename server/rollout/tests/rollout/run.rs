@@ -95,7 +95,7 @@ impl Run {
                 by_name: Vec::new(),
             }];
             let mut poll = Poll::default();
-            poll.add(
+            poll.record(
                 ReplicaId(1),
                 Some(LoadResponse {
                     services,
@@ -105,7 +105,7 @@ impl Run {
             );
             poll
         };
-        history.add(Timestamp::UNIX_EPOCH, &poll(&sum));
+        history.record(Timestamp::UNIX_EPOCH, &poll(&sum));
         while log.now_ms < 1_000 * seconds {
             let minute = (log.now_ms as f64 / 1e3 - seconds as f64) / 60.0;
             let load = requests(
@@ -117,7 +117,7 @@ impl Run {
             );
             sum = sum.merge(load.groups.values().sum());
             log.now_ms += INTERVAL_MS;
-            history.add(log.now(), &poll(&sum));
+            history.record(log.now(), &poll(&sum));
         }
         if plan.is_bake {
             log.shift("s", canary("v2", 25, false));
@@ -181,7 +181,7 @@ impl Run {
         self.log.now_ms += INTERVAL_MS;
         let (log, rollout) = (&self.log, self.log.rollout());
         self.analyzer
-            .add(&log.registry, &rollout, &[load], log.now());
+            .record(&log.registry, &rollout, &[load], log.now());
         let (to, finding) = self.analyzer.decide(&log.registry, &rollout);
         let is_repeated_hold = to == Move::Hold
             && rollout.finding.cause == finding.cause

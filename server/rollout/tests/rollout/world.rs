@@ -149,7 +149,7 @@ impl World {
     pub(crate) fn record(&mut self, seconds: u32) {
         for _ in 0..seconds / 5 {
             self.run(5);
-            self.history.add(self.log.now(), &self.poll());
+            self.history.record(self.log.now(), &self.poll());
         }
     }
 
@@ -285,13 +285,13 @@ impl World {
         );
         self.replicas[1]
             .dependencies
-            .add(now, &source, &to.parse().unwrap(), requests);
+            .record(now, &source, &to.parse().unwrap(), requests);
     }
 
     pub(crate) fn poll(&self) -> Poll {
         let mut poll = Poll::default();
         for (id, replica) in (1..).map(ReplicaId).zip(&self.replicas) {
-            poll.add(
+            poll.record(
                 id,
                 (!replica.is_unresponsive).then(|| replica.load_response(self.log.now_ms)),
             );

@@ -1,4 +1,6 @@
 //! Tracks which revisions resolvers may still have cached.
+//!
+//! Points in time are `Duration`s since the replica started.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -29,11 +29,13 @@ struct Group {
     /// Unique addresses, each paired with the total capacity of the instances that share it.
     v4: Vec<(IpAddr, u64)>,
     v6: Vec<(IpAddr, u64)>,
+    /// The instances that may appear in SRV responses.
     candidates: Vec<Candidate>,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Family {
+    /// A records.
     V4,
     /// AAAA records.
     V6,

@@ -19,7 +19,7 @@ const TTL: u32 = cached_responses::TTL.as_secs() as u32;
 
 /// The SOA refresh, retry and expire timers, in seconds. They have no effect, since the zone has no
 /// secondary servers.
-const REFRESH: i32 = 3_600;
+const SOA_TIMER_SECONDS: i32 = 3_600;
 
 #[derive(Debug, Default, PartialEq)]
 pub struct Response {
@@ -76,26 +76,26 @@ impl Zone {
                 code: ResponseCode::Refused,
                 ..Response::default()
             },
-            Query::NotFound => self.negative(ResponseCode::NXDomain),
+            Query::NotFound => self.negative_response(ResponseCode::NXDomain),
             // Respond to ANY queries with a single record, as RFC 8482 allows.
             Query::Zone if record_type == RecordType::ANY => respond(vec![self.soa()]),
             Query::Zone => respond(match record_type {
                 RecordType::SOA => vec![self.soa()],
-                RecordType::NS => vec![RData::NS(NS(zone()))],
+                RecordType::NS => vec![RData::NS(NS(zone_name()))],
                 _ => address_data(self.address, record_type),
             }),
             Query::Address(address) => respond(address_data(Some(address), record_type)),
             Query::Service(lookup) => match find_service(&lookup, find) {
                 Ok(found) if record_type == RecordType::SRV => {
-                    self.targets(name, found.records.targets(found.group.as_ref(), recipient))
+                    self.srv_response(name, found.records.targets(found.group.as_ref(), recipient))
                 }
-                Ok(found) => self.service(name, record_type, &lookup, &found, rng),
-                Err(code) => self.negative(code),
+                Ok(found) => self.address_response(name, record_type, &lookup, &found, rng),
+                Err(code) => self.negative_response(code),
             },
         }
     }
 
-    fn service(
+    fn address_response(
         &self,
         name: &Name,
         record_type: RecordType,
@@ -111,18 +111,18 @@ impl Zone {
                 let hinfo = HINFO::new("RFC8482".to_owned(), String::new());
                 return self.respond(name, vec![RData::HINFO(hinfo)]);
             }
-            _ => return self.negative(ResponseCode::NoError),
+            _ => return self.negative_response(ResponseCode::NoError),
         };
 
         if lookup.has_protocol {
-            return self.negative(ResponseCode::NoError);
+            return self.negative_response(ResponseCode::NoError);
         }
 
         let addresses = found.records.addresses(group, family, rng);
         self.respond(name, addresses.into_iter().map(RData::from).collect())
     }
 
-    fn targets(&self, name: &Name, selection: Selection) -> Response {
+    fn srv_response(&self, name: &Name, selection: Selection) -> Response {
         let targets = selection.targets;
         let glue = targets.iter().filter_map(|(target, _)| {
             let address = RData::from(target.address?);
@@ -145,7 +145,7 @@ impl Zone {
     /// Builds a response with the given records for `name`, or a NODATA response if there are none.
     fn respond(&self, name: &Name, data: Vec<RData>) -> Response {
         if data.is_empty() {
-            return self.negative(ResponseCode::NoError);
+            return self.negative_response(ResponseCode::NoError);
         }
         let record = |data| Record::from_rdata(name.clone(), TTL, data);
         Response {
@@ -154,10 +154,10 @@ impl Zone {
         }
     }
 
-    fn negative(&self, code: ResponseCode) -> Response {
+    fn negative_response(&self, code: ResponseCode) -> Response {
         Response {
             code,
-            authorities: vec![Record::from_rdata(zone(), TTL, self.soa())],
+            authorities: vec![Record::from_rdata(zone_name(), TTL, self.soa())],
             ..Response::default()
         }
     }
@@ -166,12 +166,12 @@ impl Zone {
         // Truncation is safe because serial numbers wrap around (RFC 1982).
         let serial = self.revision as u32;
         RData::SOA(SOA::new(
-            zone(),
-            zone(),
+            zone_name(),
+            zone_name(),
             serial,
-            REFRESH,
-            REFRESH,
-            REFRESH,
+            SOA_TIMER_SECONDS,
+            SOA_TIMER_SECONDS,
+            SOA_TIMER_SECONDS,
             TTL,
         ))
     }
@@ -198,7 +198,7 @@ fn find_service(
     }
 }
 
-fn zone() -> Name {
+fn zone_name() -> Name {
     let mut name = Name::from_labels([ZONE.as_bytes()]).unwrap_or_default();
     name.set_fqdn(true);
     name

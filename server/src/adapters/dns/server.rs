@@ -124,8 +124,8 @@ impl Handler {
     ///
     /// From then on, changes to the service aren't acknowledged until cached responses have
     /// expired.
-    fn find(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
-        let latest = self.latest(service)?;
+    fn look_up_and_subscribe(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
+        let latest = self.latest_records(service)?;
         let mut resolvers = self.resolvers();
         if !resolvers
             .cached
@@ -145,7 +145,7 @@ impl Handler {
 
         // A change made just before the subscription didn't wait for the resolvers' ack. Reread the
         // records to make sure that the response includes it.
-        let latest = self.latest(service)?;
+        let latest = self.latest_records(service)?;
         let mut resolvers = self.resolvers();
         resolvers
             .cached
@@ -154,7 +154,7 @@ impl Handler {
         Some(latest)
     }
 
-    fn latest(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
+    fn latest_records(&self, service: &ServiceName) -> Option<Arc<ServiceRecords>> {
         let published = self.components.callers.views.latest(service);
         let view = &published.present()?.view;
 
@@ -212,6 +212,7 @@ impl Handler {
         }
     }
 
+    /// Returns the time since the replica started.
     fn now(&self) -> Duration {
         self.components.cluster.started.elapsed()
     }
@@ -250,7 +251,7 @@ impl Handler {
             address: self.address,
             revision: self.components.callers.views.revision(),
         };
-        let find = |service: &ServiceName| self.find(service);
+        let find = |service: &ServiceName| self.look_up_and_subscribe(service);
         zone.answer(
             query.name(),
             query.query_type(),

@@ -58,6 +58,7 @@ pub struct Recipient {
 /// The SRV records selected for a response.
 #[derive(Debug, PartialEq)]
 pub struct Selection {
+    /// Each target and its SRV weight.
     pub targets: Vec<(Target, u16)>,
     /// Whether any records were omitted for lack of space.
     pub is_truncated: bool,
@@ -132,7 +133,7 @@ fn assign_weights(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
     // Instances with the same address share a record, so their weights are summed.
     let mut exact: BTreeMap<&Target, f64> = BTreeMap::new();
     for (weight, chosen) in groups {
-        let per_capacity = weight / capacity(chosen) as f64;
+        let per_capacity = weight / total_capacity(chosen) as f64;
         for candidate in chosen {
             *exact.entry(&candidate.target).or_default() +=
                 per_capacity * candidate.capacity as f64;
@@ -143,7 +144,7 @@ fn assign_weights(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
     let mut weights: BTreeMap<&Target, u64> = BTreeMap::new();
     for (weight, chosen) in groups {
         let weight = (weight * scale).round() as u64;
-        let total = capacity(chosen);
+        let total = total_capacity(chosen);
         // Round the running total rather than each instance's weight, so that the results still add
         // up to the group's weight.
         let up_to = |capacity: u64| {
@@ -165,7 +166,7 @@ fn assign_weights(groups: &[(f64, Vec<&Candidate>)]) -> Vec<(Target, u16)> {
         .collect()
 }
 
-fn capacity(candidates: &[&Candidate]) -> u64 {
+fn total_capacity(candidates: &[&Candidate]) -> u64 {
     candidates.iter().map(|candidate| candidate.capacity).sum()
 }
 
@@ -211,7 +212,7 @@ impl Candidate {
 impl Target {
     /// Returns `None` if the instance's hostname isn't a valid DNS name.
     fn from_instance(instance: &Instance) -> Option<Target> {
-        if let Some(numeric) = instance.address().numeric() {
+        if let Some(numeric) = instance.address().socket_addr() {
             let host = format!("{}.{ZONE}.", address_label(numeric.ip()));
             return Some(Target {
                 host: Name::from_ascii(host).ok()?,

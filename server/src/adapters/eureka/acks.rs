@@ -1,4 +1,7 @@
-//! Reports Eureka callers and their inferred acks to the rest of the server.
+//! Tells the rest of the server which revision each Eureka caller is using.
+//!
+//! Eureka clients don't send acks, so the `callers` module infers them from each client's polling.
+//! Points in time are `Duration`s since the replica started.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

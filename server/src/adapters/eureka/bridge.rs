@@ -44,7 +44,7 @@ use crate::monitor::alarms::replica_alarm;
 const FORWARDED_KEY: &str = "trimtab.forwarded";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-const TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time allowed for instances to re-register after the upstream server restarts (three keepalive
 /// intervals).
@@ -53,6 +53,7 @@ const REFILL_GRACE: Duration = Duration::from_secs(90);
 /// Maximum size of the upstream list, enough for about 60,000 instances.
 const LIST_BYTES_MAX: usize = 64 << 20;
 
+/// Maximum number of updates waiting to be forwarded.
 const QUEUE_MAX: usize = 4_096;
 
 /// Maximum number of concurrent upstream writes. Kept small because each uses one of the replica's
@@ -74,6 +75,7 @@ pub(super) type Imported = BTreeMap<ServiceName, Vec<Arc<InstanceInfo>>>;
 /// A service name and a Eureka instance ID.
 type Key = (ServiceName, String);
 
+/// The kind of client request that is being forwarded upstream.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Forward {
     Change,
@@ -134,7 +136,7 @@ impl Bridge {
             let writer = Arc::clone(&bridge);
             let writes = ReceiverStream::new(queued)
                 .for_each_concurrent(CONCURRENT_REQUESTS_MAX, move |(kind, key)| {
-                    Arc::clone(&writer).write_or_record(kind, key)
+                    Arc::clone(&writer).write_or_record_error(kind, key)
                 });
             tokio::join!(writes, bridge.poll_loop());
         };
@@ -161,7 +163,7 @@ impl Bridge {
         }
     }
 
-    async fn write_or_record(self: Arc<Self>, kind: Forward, key: Key) {
+    async fn write_or_record_error(self: Arc<Self>, kind: Forward, key: Key) {
         if let Err(error) = self.write(kind, key).await {
             self.write_error.store(Some(Arc::new(error.to_string())));
         }
@@ -418,9 +420,9 @@ impl Upstream {
         }
 
         let request = request.body(body)?;
-        let response = timeout(TIMEOUT, self.client.request(request)).await??;
+        let response = timeout(REQUEST_TIMEOUT, self.client.request(request)).await??;
         let (head, body) = response.into_parts();
-        let body = timeout(TIMEOUT, to_bytes(Body::new(body), LIST_BYTES_MAX)).await??;
+        let body = timeout(REQUEST_TIMEOUT, to_bytes(Body::new(body), LIST_BYTES_MAX)).await??;
 
         match head.status {
             StatusCode::NOT_FOUND => Ok(None),

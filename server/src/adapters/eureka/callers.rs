@@ -1,13 +1,17 @@
 //! Tracks the callers that poll a Eureka list and infers which revision each is using.
 //!
-//! A caller receives every service in the list, so a single ack covers them all. Eureka clients
-//! don't send acks. Instead, a response counts as acknowledged once all of these hold:
+//! Eureka clients never acknowledge an update, so the replica has to infer when a client has
+//! started using one. Each list response sets a cookie that identifies the list's version. The
+//! response counts as acknowledged once all of these hold:
 //!
-//! - The client has sent back the response's cookie.
-//! - The client hasn't fallen back to a full fetch.
-//! - The client's load balancer cache has expired.
+//! - The client's next poll includes that cookie, which proves that the response arrived.
+//! - The client doesn't follow a delta with a full fetch, as it would if its list were out of sync.
+//! - The client's load balancer cache, which may hold the previous list, has had time to expire.
 //!
-//! Clients that don't store cookies are handled in `cookieless`.
+//! A list contains every service, so one ack applies to all of them. Clients that don't store
+//! cookies are handled in `cookieless`.
+//!
+//! Points in time are `Duration`s since the replica started.
 
 mod cookieless;
 pub(super) mod fetch;
@@ -26,11 +30,12 @@ const CLIENT_CACHE_TTL: Duration = Duration::from_secs(36);
 /// Time within which a client fetches the full list after noticing that it missed a delta.
 const RECONCILE_WINDOW: Duration = Duration::from_secs(1);
 
-const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
-const INTERVAL_MAX: Duration = Duration::from_secs(120);
+/// The polling interval assumed for a new caller, which is Spring's default.
+const DEFAULT_POLL_INTERVAL: Duration = Duration::from_secs(30);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(120);
 
 /// Maximum time that a plaintext client can delay the acknowledgment of a change.
-const DELAY_MAX: Duration = LIST_LIFETIME;
+const ACK_DELAY_MAX: Duration = LIST_LIFETIME;
 
 /// Limit on the combined number of tracked callers and recent cookieless requests.
 ///
@@ -51,38 +56,47 @@ pub(super) enum Audience {
 
 #[derive(Debug, Default)]
 pub(super) struct EurekaCallers {
+    /// The services that appear in the list.
     pub(super) services: BTreeSet<ServiceName>,
     callers: HashMap<CallerId, Caller>,
     cookieless: Cookieless,
-    /// Revisions seen within the last [`DELAY_MAX`], each with the time at which it becomes
-    /// overdue.
-    recent: VecDeque<(Duration, u64)>,
-    /// The newest revision that is at least [`DELAY_MAX`] old. Every caller is treated as having
-    /// acknowledged it.
-    overdue: u64,
+    /// Revisions seen within the last [`ACK_DELAY_MAX`], each due when it reaches that age.
+    recent_revisions: VecDeque<PendingRevision>,
+    /// The newest revision that is at least [`ACK_DELAY_MAX`] old. Every caller is treated as
+    /// having acknowledged it.
+    overdue_revision: u64,
 }
 
 #[derive(Debug)]
 struct Caller {
-    confirmed: u64,
-    /// Revisions that the client has received, each with the time by which its load balancer will
-    /// be using it.
-    pending: VecDeque<(Duration, u64)>,
-    last: Fetch,
+    /// The newest revision that counts as acknowledged.
+    acked_revision: u64,
+    /// Revisions that the client has received, each due when the client's load balancer is certain
+    /// to be using it.
+    pending: VecDeque<PendingRevision>,
+    last_fetch: Fetch,
     fetched_at: Duration,
     /// The last two polling intervals.
     intervals: [Duration; 2],
 }
 
+/// A revision that will count as acknowledged at `due_at`.
+#[derive(Debug)]
+struct PendingRevision {
+    revision: u64,
+    due_at: Duration,
+}
+
 impl EurekaCallers {
     pub(super) fn record(&mut self, now: Duration, mut id: CallerId, mut fetch: Fetch) {
-        // A new client that was rejected has no list, so it isn't a caller yet. A known client
-        // keeps using its old list after a rejection and must still be tracked.
+        // If a client's first request is rejected, it has no list and can't send traffic, so there
+        // is nothing to track. A known client must still be tracked after a rejection, because it
+        // keeps using its old list.
         if fetch.may_leave_no_list() && !self.cookieless.contains(&id.name) {
             return;
         }
 
-        let is_full = self.callers.len() + self.cookieless.requests() >= RECORDS_MAX;
+        let is_full = self.callers.len() + self.cookieless.request_count() >= RECORDS_MAX;
         if is_full && !self.callers.contains_key(&id) {
             // Callers beyond the limit share one record. Clearing `sent` prevents that record from
             // acknowledging anything.
@@ -117,7 +131,9 @@ impl EurekaCallers {
     /// Confirms pending revisions that are due and removes callers that have stopped polling.
     pub(super) fn expire(&mut self, now: Duration) {
         self.callers.retain(|_, caller| {
-            caller.confirmed = caller.confirmed.max(take_due(&mut caller.pending, now));
+            caller.acked_revision = caller
+                .acked_revision
+                .max(take_due(&mut caller.pending, now));
 
             // A caller is kept until it has missed two polls and its cache has expired.
             let [before, last] = caller.intervals;
@@ -125,13 +141,18 @@ impl EurekaCallers {
         });
 
         self.cookieless.expire(now);
-        self.overdue = self.overdue.max(take_due(&mut self.recent, now));
+        self.overdue_revision = self
+            .overdue_revision
+            .max(take_due(&mut self.recent_revisions, now));
     }
 
-    /// Schedules `revision` to count as acknowledged after [`DELAY_MAX`], regardless of what
+    /// Schedules `revision` to count as acknowledged after [`ACK_DELAY_MAX`], regardless of what
     /// callers do.
     pub(super) fn limit_delay(&mut self, now: Duration, revision: u64) {
-        self.recent.push_back((now + DELAY_MAX, revision));
+        self.recent_revisions.push_back(PendingRevision {
+            revision,
+            due_at: now + ACK_DELAY_MAX,
+        });
     }
 
     pub(super) fn count(&self) -> usize {
@@ -143,14 +164,14 @@ impl EurekaCallers {
         let with_cookie = self.callers.iter().map(|(id, caller)| Ack {
             number: id.number,
             name: &id.name,
-            host: Some(caller.last.host),
-            revision: caller.confirmed,
+            host: Some(caller.last_fetch.host),
+            revision: caller.acked_revision,
             ignores_hashes: false,
         });
         let is_listed = self.services.contains(service);
         let acks = is_listed.then_some(with_cookie.chain(self.cookieless.acks()));
         acks.into_iter().flatten().map(|ack| Ack {
-            revision: ack.revision.max(self.overdue),
+            revision: ack.revision.max(self.overdue_revision),
             ..ack
         })
     }
@@ -162,47 +183,53 @@ impl Caller {
     fn new(now: Duration, fetch: Fetch) -> Caller {
         let first_list = if fetch.has_list() { None } else { fetch.sent };
         Caller {
-            confirmed: first_list.map_or(0, |sent| sent.revision),
+            acked_revision: first_list.map_or(0, |sent| sent.revision),
             pending: VecDeque::new(),
-            last: fetch,
+            last_fetch: fetch,
             fetched_at: now,
-            intervals: [DEFAULT_INTERVAL; 2],
+            intervals: [DEFAULT_POLL_INTERVAL; 2],
         }
     }
 
     fn record(&mut self, now: Duration, fetch: Fetch) {
-        if self.last.scope == Scope::Delta && fetch.scope == Scope::All {
+        if self.last_fetch.scope == Scope::Delta && fetch.scope == Scope::All {
             // A full fetch after a delta means that the client's list was out of sync, so it may
             // never have applied the pending revisions.
             self.pending.clear();
         } else {
-            let interval = now.saturating_sub(self.fetched_at).min(INTERVAL_MAX);
+            let interval = now.saturating_sub(self.fetched_at).min(POLL_INTERVAL_MAX);
             self.intervals = [self.intervals[1], interval];
 
-            // The cookie proves that the previous response arrived. The current response must also
-            // contain a list, because that's what lets the client detect a missed delta.
-            if let (Some(sent), Some(_)) = (self.last.sent, fetch.sent)
-                && fetch.returned == Some(sent.sequence)
+            // Two things are needed to confirm the previous response. The client must have returned
+            // its cookie, which proves that it arrived. The current response must also contain a
+            // list or delta, whose hash lets the client notice if it's out of sync.
+            if let (Some(sent), Some(_)) = (self.last_fetch.sent, fetch.sent)
+                && fetch.cookie_sequence == Some(sent.sequence)
                 && self.pending.len() < PENDING_MAX
             {
                 let cached_until = self.fetched_at + CLIENT_CACHE_TTL * u32::from(fetch.has_cache);
-                self.pending
-                    .push_back((cached_until.max(now + RECONCILE_WINDOW), sent.revision));
+                self.pending.push_back(PendingRevision {
+                    revision: sent.revision,
+                    due_at: cached_until.max(now + RECONCILE_WINDOW),
+                });
             }
         }
 
-        self.last = fetch;
+        self.last_fetch = fetch;
         self.fetched_at = now;
     }
 }
 
 /// Removes all revisions that are due and returns the newest, or 0 if none are due.
-fn take_due(revisions: &mut VecDeque<(Duration, u64)>, now: Duration) -> u64 {
-    let due = revisions.iter().take_while(|(at, _)| *at <= now).count();
+fn take_due(revisions: &mut VecDeque<PendingRevision>, now: Duration) -> u64 {
+    let due = revisions
+        .iter()
+        .take_while(|pending| pending.due_at <= now)
+        .count();
     revisions
         .drain(..due)
         .next_back()
-        .map_or(0, |(_, revision)| revision)
+        .map_or(0, |pending| pending.revision)
 }
 
 #[cfg(test)]
@@ -221,16 +248,16 @@ mod tests {
             client
         }
 
-        fn fetch(&mut self, second: u64, is_delta: bool, returned: Option<u64>, sent: u64) {
+        fn fetch(&mut self, second: u64, is_delta: bool, cookie_sequence: Option<u64>, sent: u64) {
             let fetch = Fetch {
                 host: [127, 0, 0, 1].into(),
                 scope: if is_delta { Scope::Delta } else { Scope::All },
-                has_cookie: returned.is_some(),
+                has_cookie: cookie_sequence.is_some(),
                 is_rejected: false,
                 has_cache: self.1,
-                returned,
+                cookie_sequence,
                 // A delta request without a cookie gets an empty delta.
-                sent: (!is_delta || returned.is_some()).then_some(Version {
+                sent: (!is_delta || cookie_sequence.is_some()).then_some(Version {
                     sequence: sent,
                     revision: sent,
                 }),
@@ -303,7 +330,7 @@ mod tests {
             scope: Scope::All,
             has_cookie: false,
             has_cache: true,
-            returned: None,
+            cookie_sequence: None,
             sent: None,
             is_rejected: true,
         };

@@ -44,7 +44,7 @@ const SPRING_CLIENT: &str = "Apache-HttpClient";
 const PRODUCT_CHARS_MAX: usize = 32;
 
 /// Deltas with fewer changes than this aren't compressed.
-const SMALL_DELTA: usize = 16;
+const GZIP_CHANGES_MIN: usize = 16;
 
 /// The gzip compression level, from 1 (fastest) to 9 (smallest).
 const GZIP_LEVEL: u32 = 3;
@@ -94,8 +94,10 @@ struct Encoding {
     uses_gzip: bool,
 }
 
+/// The cookie that identifies a caller and the list version it last received.
 #[derive(Clone, Copy, Debug)]
 struct Cookie {
+    /// A random number that identifies the caller.
     caller: u64,
     /// The ID of the list that the client last received.
     list: u64,
@@ -139,7 +141,7 @@ impl Feed {
         // requests.
         let latest = self.components.cluster.raft.registry().applied().index;
         let mut state = self.state.lock().await;
-        self.update(&mut state, latest);
+        self.refresh_list(&mut state, latest);
 
         let headers = &request.headers;
         let product = user_agent_product(headers);
@@ -161,7 +163,7 @@ impl Feed {
             scope,
             has_cookie: request_cookie.is_some(),
             has_cache: !request.uri.path().starts_with("/eureka/uncached/"),
-            returned: request_cookie
+            cookie_sequence: request_cookie
                 .filter(|cookie| cookie.list == state.list.id)
                 .map(|cookie| cookie.sequence),
             sent: None,
@@ -174,7 +176,7 @@ impl Feed {
         let is_new = uses_cookie && !fetch.has_list() && product == SPRING_CLIENT;
         let is_empty = !state.list.has_eureka_instances();
         let response = self
-            .check(&fetch, &name, is_new, is_empty)
+            .require_usable_list(&fetch, &name, is_new, is_empty)
             .and_then(|()| state.respond(&mut fetch, target, format, accepts_gzip));
         fetch.is_rejected = response.is_err();
 
@@ -199,8 +201,9 @@ impl Feed {
             fetch,
         );
 
-        // A cookie is taken as proof that the client has a list. Don't issue one when rejecting a
-        // client that has none, or it would be mistaken for an active caller.
+        // Later requests with a cookie are assumed to come from a client that has a list. A client
+        // whose first fetch is rejected has no list, so giving it a cookie would make it look like
+        // an active caller.
         let sets_cookie = uses_cookie && !fetch.may_leave_no_list();
         let set_cookie = sets_cookie.then(|| [(SET_COOKIE, cookie.header_value())]);
         (
@@ -218,7 +221,13 @@ impl Feed {
     /// `is_new` means that the client is known to have no list, so any list is an improvement.
     /// `is_empty` means that this replica's list contains no instances registered through the
     /// Eureka API.
-    fn check(&self, fetch: &Fetch, name: &str, is_new: bool, is_empty: bool) -> Result<(), Status> {
+    fn require_usable_list(
+        &self,
+        fetch: &Fetch,
+        name: &str,
+        is_new: bool,
+        is_empty: bool,
+    ) -> Result<(), Status> {
         let components = &self.components;
         components.cluster.require_caught_up()?;
         if is_new {
@@ -234,7 +243,7 @@ impl Feed {
             return reject("this replica has no leader and its list may be stale");
         }
         // The client got its list from this feed, so the current version is at least as recent.
-        if fetch.returned.is_some() {
+        if fetch.cookie_sequence.is_some() {
             return Ok(());
         }
 
@@ -262,7 +271,7 @@ impl Feed {
 
     /// Refreshes the list if it's behind the log index `latest` or the bridge has completed a new
     /// import.
-    fn update(&self, state: &mut State, latest: u64) {
+    fn refresh_list(&self, state: &mut State, latest: u64) {
         let imported = self
             .bridge
             .as_ref()
@@ -333,7 +342,7 @@ impl State {
         accepts_gzip: bool,
     ) -> Result<Response, Status> {
         let changes = fetch
-            .returned
+            .cookie_sequence
             .and_then(|sequence| self.list.changes_since(sequence));
         let response = match target {
             FetchTarget::All => self.respond_with_list(None, format, accepts_gzip),
@@ -373,7 +382,7 @@ impl State {
         format: Format,
         accepts_gzip: bool,
     ) -> Result<Response, Status> {
-        let is_large = changes.is_none_or(|count| count >= SMALL_DELTA);
+        let is_large = changes.is_none_or(|count| count >= GZIP_CHANGES_MIN);
         let uses_gzip = accepts_gzip && is_large;
         let key = Encoding {
             changes,

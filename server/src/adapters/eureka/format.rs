@@ -79,13 +79,13 @@ fn write_element(writer: &mut Writer<&mut dyn Write>, name: &str, value: &Value)
         Value::Object(fields) => {
             for (key, value) in fields {
                 if let Some(key) = key.strip_prefix('@').filter(|key| is_name(key)) {
-                    start.push_attribute((key, text(value).as_str()));
+                    start.push_attribute((key, to_xml_text(value).as_str()));
                 }
             }
             writer.write_event(Event::Start(start))?;
             for (key, value) in fields {
                 if key == "$" {
-                    writer.write_event(Event::Text(BytesText::new(&text(value))))?;
+                    writer.write_event(Event::Text(BytesText::new(&to_xml_text(value))))?;
                 } else if is_name(key) {
                     write_element(writer, key, value)?;
                 }
@@ -93,7 +93,7 @@ fn write_element(writer: &mut Writer<&mut dyn Write>, name: &str, value: &Value)
         }
         value => {
             writer.write_event(Event::Start(start))?;
-            writer.write_event(Event::Text(BytesText::new(&text(value))))?;
+            writer.write_event(Event::Text(BytesText::new(&to_xml_text(value))))?;
         }
     }
     writer.write_event(Event::End(BytesEnd::new(name)))
@@ -110,7 +110,7 @@ fn is_name(name: &str) -> bool {
 }
 
 /// Converts a value to text, stripping control characters because XML can't represent most of them.
-fn text(value: &Value) -> String {
+fn to_xml_text(value: &Value) -> String {
     let is_forbidden = |c: char| c.is_control() || matches!(c, '\u{fffe}' | '\u{ffff}');
     match value {
         Value::String(text) => text.replace(is_forbidden, ""),

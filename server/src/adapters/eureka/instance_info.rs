@@ -151,7 +151,7 @@ where
     D: Deserializer<'de>,
     T: Default + FromStr<Err: Display>,
 {
-    match text(Value::deserialize(input)?) {
+    match into_text(Value::deserialize(input)?) {
         Some(text) => text.parse().map_err(D::Error::custom),
         None => Ok(T::default()),
     }
@@ -163,11 +163,11 @@ fn texts<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<String, String>
     Ok(pairs
         .into_iter()
         .filter(|(key, _)| key != "@class")
-        .filter_map(|(key, value)| Some((key, text(value)?)))
+        .filter_map(|(key, value)| Some((key, into_text(value)?)))
         .collect())
 }
 
-fn text(value: Value) -> Option<String> {
+fn into_text(value: Value) -> Option<String> {
     match value {
         Value::Null => None,
         Value::String(text) => Some(text),

@@ -37,6 +37,7 @@ pub(super) type Application = BTreeMap<Arc<str>, Entry>;
 #[derive(Debug, PartialEq)]
 pub(super) struct Entry {
     member: Member,
+    /// How many times the instance appears in a client's round-robin rotation.
     slots: usize,
 }
 
@@ -54,6 +55,7 @@ pub(super) struct List {
     /// The total number of entry changes so far.
     pub(super) sequence: u64,
     applications: BTreeMap<ServiceName, Application>,
+    /// The total number of entries in `applications`.
     entries: usize,
     /// Recently changed entries, newest first.
     changes: VecDeque<(ServiceName, Arc<str>)>,

@@ -52,10 +52,10 @@ const ZONE_KEY: &str = "zone";
 pub(super) const WEIGHT_KEY: &str = "weight";
 
 /// Eureka's default lease duration.
-const LEASE_SECONDS: u32 = 90;
+const DEFAULT_LEASE_SECONDS: u32 = 90;
 
 pub(super) fn service(app: &str) -> Result<ServiceName, Invalid> {
-    convert::new_service(&app.to_ascii_lowercase())
+    convert::parse_new_service(&app.to_ascii_lowercase())
         .map_err(|invalid| invalid.at("spring.application.name"))
 }
 
@@ -106,7 +106,7 @@ pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
         ));
     }
 
-    let address = address(info)?;
+    let address = parse_address(info)?;
     let value = |key, default| info.metadata.get(key).map_or(default, String::as_str);
     let weight = value(WEIGHT_KEY, "1").parse::<u16>().ok();
     let capacity = weight
@@ -120,7 +120,7 @@ pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
     if zone.is_none() {
         dropped.push(ZONE_KEY);
     }
-    let metadata = metadata(info, &address, dropped)?;
+    let metadata = build_metadata(info, &address, dropped)?;
 
     let process = format!("{} {}", info.id(), info.last_updated_timestamp);
     let instance = InstanceSpec {
@@ -144,7 +144,7 @@ pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
     Ok(Register {
         service,
         instance,
-        ttl: ttl(info.lease_info.unwrap_or_default())?,
+        ttl: lease_ttl(info.lease_info.unwrap_or_default())?,
         at: Timestamp::UNIX_EPOCH,
         known_route: None,
         started: None,
@@ -220,7 +220,7 @@ pub fn to_info(service: &ServiceName, instance: &Instance) -> InstanceInfo {
 }
 
 /// Returns the address that Spring would connect to, preferring the secure port if it's enabled.
-fn address(info: &InstanceInfo) -> Result<Address, Invalid> {
+fn parse_address(info: &InstanceInfo) -> Result<Address, Invalid> {
     let port = if info.secure_port.is_enabled {
         info.secure_port
     } else {
@@ -237,8 +237,9 @@ fn address(info: &InstanceInfo) -> Result<Address, Invalid> {
 ///
 /// An instance becomes suspect after two thirds of its TTL, which must not happen between regular
 /// keepalives.
-fn ttl(lease: LeaseInfo) -> Result<Ttl, Invalid> {
-    let seconds = NonZeroU32::new(lease.duration_in_secs).map_or(LEASE_SECONDS, NonZeroU32::get);
+fn lease_ttl(lease: LeaseInfo) -> Result<Ttl, Invalid> {
+    let seconds =
+        NonZeroU32::new(lease.duration_in_secs).map_or(DEFAULT_LEASE_SECONDS, NonZeroU32::get);
     let millis = (u64::from(seconds) * 1_000).clamp(TTL_MS_MIN, TTL_MS_MAX);
     let interval = lease.renewal_interval_in_secs;
     Ttl::from_millis(millis.max(u64::from(interval) * 2_000)).map_err(|_| {
@@ -252,7 +253,7 @@ fn ttl(lease: LeaseInfo) -> Result<Ttl, Invalid> {
 
 /// Builds the instance's metadata from the required entries, plus any optional ones that are valid
 /// and fit.
-fn metadata<'a>(
+fn build_metadata<'a>(
     info: &'a InstanceInfo,
     address: &Address,
     mut dropped: Vec<&'a str>,
@@ -269,7 +270,7 @@ fn metadata<'a>(
     });
 
     let has_other_ip = !["", &info.host_name].contains(&info.ip_addr.as_str());
-    let needed = [
+    let required_entries = [
         (ID_KEY, Some(info.id().to_owned())),
         (IP_KEY, has_other_ip.then(|| info.ip_addr.clone())),
         (
@@ -282,15 +283,15 @@ fn metadata<'a>(
         // Reserve space for the list of dropped keys, which is filled in below.
         (DROPPED_KEY, Some("-".repeat(DROPPED_BYTES_MAX))),
     ];
-    let mut pairs: BTreeMap<_, _> = needed
+    let mut pairs: BTreeMap<_, _> = required_entries
         .into_iter()
         .filter_map(|(key, value)| Some((key.to_owned(), value?)))
         .collect();
-    let checked = |pairs| {
+    let validate = |pairs| {
         Metadata::new(pairs)
             .map_err(|invalid| invalid.at("eureka.instance.instance-id or ip-address"))
     };
-    checked(pairs.clone())?;
+    validate(pairs.clone())?;
 
     let derived = URL_KEYS
         .into_iter()
@@ -306,10 +307,10 @@ fn metadata<'a>(
             !key.starts_with(PREFIX) && ![GROUP_KEY, ZONE_KEY, WEIGHT_KEY].contains(key)
         });
     for (key, value) in derived.chain(from_client) {
-        let mut more = pairs.clone();
-        more.insert(key.to_owned(), value);
-        if Metadata::new(more.clone()).is_ok() {
-            pairs = more;
+        let mut extended_pairs = pairs.clone();
+        extended_pairs.insert(key.to_owned(), value);
+        if Metadata::new(extended_pairs.clone()).is_ok() {
+            pairs = extended_pairs;
         } else if dropped.len() < DROPPED_BYTES_MAX {
             dropped.push(key);
         }
@@ -321,7 +322,7 @@ fn metadata<'a>(
         let escaped = keys.escape_default().take(DROPPED_BYTES_MAX);
         pairs.insert(DROPPED_KEY.to_owned(), escaped.collect());
     }
-    checked(pairs)
+    validate(pairs)
 }
 
 /// Strips `origin` from `url`. URLs with a different origin are returned unchanged.

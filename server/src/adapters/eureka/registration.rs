@@ -33,7 +33,7 @@ const DRAIN_REASON: &str = "status set through the Eureka API";
 /// A penalty of several centuries, added to the start time in a plaintext client's route guess.
 ///
 /// The guess with the earliest time wins, so TLS clients always take precedence.
-const PLAINTEXT_OFFSET: Duration = Duration::from_millis(1 << 44);
+const PLAINTEXT_PENALTY: Duration = Duration::from_millis(1 << 44);
 
 #[derive(Debug)]
 pub(super) struct Registrar {
@@ -195,7 +195,10 @@ impl Target<'_> {
         let lease = self.instance_to_change().await?.lease_key(&self.service);
         self.writer().deregister(lease, None).await?;
         self.forward(Forward::Change);
-        if self.drain().is_some_and(|drain| drain.process.is_some()) {
+        if self
+            .current_drain()
+            .is_some_and(|drain| drain.process.is_some())
+        {
             self.adjust(Adjustment::Undrain, DRAIN_REASON).await?;
         }
         Ok(())
@@ -206,7 +209,7 @@ impl Target<'_> {
         let instance = self.instance_to_change().await?;
         let process = mapping::to_info(&self.service, &instance).last_updated_timestamp;
 
-        match (self.drain(), is_drained) {
+        match (self.current_drain(), is_drained) {
             (None, true) => {
                 self.adjust(Adjustment::DrainProcess(process), DRAIN_REASON)
                     .await?
@@ -281,7 +284,7 @@ impl Target<'_> {
 
     async fn grant_lease(&self, mut first: Register) -> Result<Revision, Status> {
         first.at = wall_clock::now();
-        let again = if self.registrar.warmup.is_active(self.components()) {
+        let reregistration = if self.registrar.warmup.is_active(self.components()) {
             Reregistration::AfterLostData
         } else {
             Reregistration::ForEachStatus
@@ -290,7 +293,7 @@ impl Target<'_> {
             first,
             others: Vec::new(),
         };
-        Ok(self.writer().register(batch, again).await?.lease)
+        Ok(self.writer().register(batch, reregistration).await?.lease)
     }
 
     /// Guesses the service's route after the cluster has lost its data.
@@ -314,13 +317,13 @@ impl Target<'_> {
             .filter(|millis| *millis > 0)
             .map(|millis| Timestamp::from_millis(millis.unsigned_abs()));
         let started = times.min().unwrap_or_else(wall_clock::now);
-        let delay = if self.is_plaintext() {
-            PLAINTEXT_OFFSET
+        let penalty = if self.is_plaintext() {
+            PLAINTEXT_PENALTY
         } else {
             Duration::ZERO
         };
-        let latest = Timestamp::UNIX_EPOCH.saturating_add(PLAINTEXT_OFFSET);
-        let since = started.min(latest).saturating_add(delay);
+        let latest = Timestamp::UNIX_EPOCH.saturating_add(PLAINTEXT_PENALTY);
+        let since = started.min(latest).saturating_add(penalty);
         can_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since))
     }
 
@@ -331,7 +334,7 @@ impl Target<'_> {
     /// registrations is treated as a new process.
     async fn clear_previous_drain(&self, info: &InstanceInfo) -> Result<(), Status> {
         let process = info.last_updated_timestamp;
-        match self.drain().and_then(|drain| drain.process) {
+        match self.current_drain().and_then(|drain| drain.process) {
             Some(drained) if process == 0 || process != drained => {
                 self.adjust(Adjustment::Undrain, "a new process has registered")
                     .await
@@ -340,7 +343,7 @@ impl Target<'_> {
         }
     }
 
-    fn drain(&self) -> Option<Drain> {
+    fn current_drain(&self) -> Option<Drain> {
         let registry = self.components().cluster.raft.registry();
         let (_, drain) = registry
             .service(&self.service)?
@@ -357,8 +360,8 @@ impl Target<'_> {
             },
             reason: Reason::parse(reason).map_err(from_invalid)?,
             at: wall_clock::now(),
-            // Allow draining the last ready instance, since it could achieve the same by reporting
-            // DOWN.
+            // Allow draining the last ready instance. Rejecting the drain would protect nothing,
+            // because the instance can also stop its traffic by reporting DOWN.
             force: true,
             ..Change::default()
         };

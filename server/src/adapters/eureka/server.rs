@@ -43,7 +43,7 @@ use crate::net::listener::Acceptor;
 use crate::net::port::Port;
 
 /// How often acks are updated.
-const TICK: Duration = Duration::from_millis(250);
+const ACK_UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long to wait for in-flight requests on shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -146,7 +146,7 @@ impl EurekaServer {
 
 async fn update_acks(components: &Components, acks: &Acks) {
     loop {
-        sleep(TICK).await;
+        sleep(ACK_UPDATE_INTERVAL).await;
         acks.expire(
             &components.callers.connected,
             components.cluster.started.elapsed(),

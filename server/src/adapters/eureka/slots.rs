@@ -42,7 +42,8 @@ pub(super) fn allocate(groups: &[(u32, Vec<u32>)]) -> Vec<Vec<usize>> {
         .fold(TARGET_SLOTS, f64::max)
         .min(TARGET_SLOTS_MAX);
 
-    // Grow the total in steps that each add one slot for the largest group's smallest instance.
+    // Grow the total number of slots in steps. Each step is just large enough to give one more slot
+    // to the smallest instance in the highest-weighted group.
     let smallest_share = shares(largest).into_iter().fold(1.0, f64::min);
     let instances = all_shares.iter().flatten().count();
     let step = f64::min(
@@ -64,13 +65,13 @@ pub(super) fn allocate(groups: &[(u32, Vec<u32>)]) -> Vec<Vec<usize>> {
     }
     all_shares
         .iter()
-        .map(|shares| divide(shares, total))
+        .map(|shares| shares_to_slots(shares, total))
         .collect()
 }
 
 /// Converts a group's instance shares to slots, rounding the running total so that errors don't
 /// accumulate.
-fn divide(shares: &[f64], total: f64) -> Vec<usize> {
+fn shares_to_slots(shares: &[f64], total: f64) -> Vec<usize> {
     let mut slots = Vec::with_capacity(shares.len());
     let mut sum: f64 = 0.0;
     let mut allocated = 0;

@@ -19,7 +19,7 @@ pub(super) const WARMUP_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Warmup {
-    end: OnceLock<Instant>,
+    ends_at: OnceLock<Instant>,
     has_existing_clients: AtomicBool,
 }
 
@@ -38,15 +38,15 @@ impl Warmup {
     /// Returns whether warmup is in progress. The first call sets the deadline, so the replica must
     /// have caught up by then.
     pub(super) fn is_active(&self, components: &Components) -> bool {
-        let end = *self
-            .end
-            .get_or_init(|| Instant::now() + WARMUP_PERIOD.saturating_sub(age(components)));
-        Instant::now() < end
+        let ends_at = *self.ends_at.get_or_init(|| {
+            Instant::now() + WARMUP_PERIOD.saturating_sub(time_since_first_registration(components))
+        });
+        Instant::now() < ends_at
     }
 }
 
 /// Estimates from service history how long this cluster has had Eureka instances.
-fn age(components: &Components) -> Duration {
+fn time_since_first_registration(components: &Components) -> Duration {
     let registry = components.cluster.raft.registry();
     let services = registry.services().filter(|service| {
         service

@@ -2,6 +2,10 @@
 //!
 //! This replaces the generated services, which decode an unbounded number of fields and keep a
 //! per-stream buffer as large as the largest response.
+//!
+//! Before a request is decoded, its memory use is estimated from a [`Shape`]. Each shape below
+//! gives the approximate decoded size of one field of a message, and the Protobuf field numbers of
+//! the nested messages whose fields also count.
 
 use futures_util::{Stream, StreamExt, stream};
 use http::Response;
@@ -19,49 +23,129 @@ use crate::convert;
 use crate::net::admission::decoded_size::{CheckedDecoder, Shape};
 use crate::net::admission::limits::REQUEST_BYTES_MAX;
 
-const fn shape(field_bytes: usize, nested: &'static [(u32, &'static Shape)]) -> Shape {
-    Shape {
-        field_bytes,
-        nested,
-    }
-}
+/// Estimated decoded size of a field that holds a scalar, a string or a small message.
+const SMALL_FIELD_BYTES: usize = 32;
 
-static DISCOVERY_REQUEST: Shape = shape(32, &[(2, &NODE)]);
-static LOAD_STATS_REQUEST: Shape = shape(56, &[(1, &NODE), (2, &CLUSTER_STATS)]);
-static CLUSTER_STATS: Shape = shape(128, &[]);
-static NODE: Shape = shape(32, &[(3, &STRUCT)]);
+// Discovery requests and load reports.
 
-static EXPORT: Shape = shape(32, &[(1, &shape(32, &[(2, &shape(96, &[(2, &METRIC)]))]))]);
-static METRIC: Shape = shape(32, &[(7, &POINTS), (9, &POINTS)]);
-static POINTS: Shape = shape(64, &[(1, &shape(32, &[]))]);
+static DISCOVERY_REQUEST: Shape = Shape {
+    field_bytes: SMALL_FIELD_BYTES,
+    nested: &[
+        (2, &NODE), // node
+    ],
+};
 
-// Shapes for `google.protobuf.Struct`. Each decoded map uses about a kilobyte.
-static STRUCT: Shape = shape(1_024, &[(1, &ENTRY)]);
-static ENTRY: Shape = shape(512, &[(2, &VALUE)]);
-static VALUE: Shape = shape(512, &[(5, &STRUCT), (6, &LIST)]);
-static LIST: Shape = shape(512, &[(1, &VALUE)]);
+static LOAD_STATS_REQUEST: Shape = Shape {
+    field_bytes: 56,
+    nested: &[
+        (1, &NODE),          // node
+        (2, &CLUSTER_STATS), // cluster_stats
+    ],
+};
 
-pub(super) fn discovery_requests(body: Body) -> Streaming<DiscoveryRequest> {
+static CLUSTER_STATS: Shape = Shape {
+    field_bytes: 128,
+    nested: &[],
+};
+
+static NODE: Shape = Shape {
+    field_bytes: SMALL_FIELD_BYTES,
+    nested: &[
+        (3, &STRUCT), // metadata
+    ],
+};
+
+// OTLP metric exports.
+
+static EXPORT_METRICS_REQUEST: Shape = Shape {
+    field_bytes: SMALL_FIELD_BYTES,
+    nested: &[
+        (1, &RESOURCE_METRICS), // resource_metrics
+    ],
+};
+
+static RESOURCE_METRICS: Shape = Shape {
+    field_bytes: SMALL_FIELD_BYTES,
+    nested: &[
+        (2, &LIBRARY_METRICS), // instrumentation_library_metrics
+    ],
+};
+
+static LIBRARY_METRICS: Shape = Shape {
+    field_bytes: 96,
+    nested: &[
+        (2, &METRIC), // metrics
+    ],
+};
+
+static METRIC: Shape = Shape {
+    field_bytes: SMALL_FIELD_BYTES,
+    nested: &[
+        (7, &METRIC_DATA), // sum
+        (9, &METRIC_DATA), // histogram
+    ],
+};
+
+static METRIC_DATA: Shape = Shape {
+    field_bytes: 64,
+    nested: &[
+        (1, &DATA_POINT), // data_points
+    ],
+};
+
+static DATA_POINT: Shape = Shape {
+    field_bytes: SMALL_FIELD_BYTES,
+    nested: &[],
+};
+
+// `google.protobuf.Struct`. The estimates are high because each decoded map uses about a kilobyte.
+
+static STRUCT: Shape = Shape {
+    field_bytes: 1_024,
+    nested: &[
+        (1, &STRUCT_ENTRY), // fields
+    ],
+};
+
+static STRUCT_ENTRY: Shape = Shape {
+    field_bytes: 512,
+    nested: &[
+        (2, &VALUE), // value
+    ],
+};
+
+static VALUE: Shape = Shape {
+    field_bytes: 512,
+    nested: &[
+        (5, &STRUCT),     // struct_value
+        (6, &LIST_VALUE), // list_value
+    ],
+};
+
+static LIST_VALUE: Shape = Shape {
+    field_bytes: 512,
+    nested: &[
+        (1, &VALUE), // values
+    ],
+};
+
+pub(super) fn decode_discovery_requests(body: Body) -> Streaming<DiscoveryRequest> {
     let decoder = CheckedDecoder::new(&DISCOVERY_REQUEST);
     Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))
 }
 
-pub(super) fn load_reports(body: Body) -> Streaming<LoadStatsRequest> {
+pub(super) fn decode_load_reports(body: Body) -> Streaming<LoadStatsRequest> {
     let decoder = CheckedDecoder::new(&LOAD_STATS_REQUEST);
     Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))
 }
 
-pub(super) fn exports(body: Body) -> Streaming<ExportMetricsServiceRequest> {
-    Streaming::new_request(
-        CheckedDecoder::new(&EXPORT),
-        body,
-        None,
-        Some(REQUEST_BYTES_MAX),
-    )
+pub(super) fn decode_metric_exports(body: Body) -> Streaming<ExportMetricsServiceRequest> {
+    let decoder = CheckedDecoder::new(&EXPORT_METRICS_REQUEST);
+    Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))
 }
 
 /// Builds a streaming gRPC response from `messages`, ending at the first error.
-pub(super) fn responses<T: Message + 'static>(
+pub(super) fn encode_responses<T: Message + 'static>(
     messages: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> Response<Body> {
     let frames = stream::unfold(Some(messages.boxed()), |messages| async move {
@@ -93,7 +177,7 @@ mod tests {
 
     /// Decodes a discovery request and a load report whose node metadata holds `count` copies of
     /// `kind`. Returns each one's error code, if any.
-    async fn codes(kind: Kind, count: usize) -> [Option<Code>; 2] {
+    async fn decode_error_codes(kind: Kind, count: usize) -> [Option<Code>; 2] {
         let values = vec![Value { kind: Some(kind) }; count];
         let node = Some(Node {
             metadata: Some(with_key(Kind::ListValue(ListValue { values }))),
@@ -110,8 +194,11 @@ mod tests {
         });
         let body = |frame| Body::new(Full::new(frame));
         let errors = [
-            discovery_requests(body(discovery)).message().await.err(),
-            load_reports(body(report)).message().await.err(),
+            decode_discovery_requests(body(discovery))
+                .message()
+                .await
+                .err(),
+            decode_load_reports(body(report)).message().await.err(),
         ];
         errors.map(|error| Some(error?.code()))
     }
@@ -119,8 +206,11 @@ mod tests {
     #[tokio::test]
     async fn node_metadata_allows_full_service_list_but_rejects_excessive_maps() {
         let name = Kind::StringValue("x".repeat(63));
-        assert_eq!(codes(name.clone(), SERVICES_MAX).await, [None; 2]);
-        let maps = codes(Kind::StructValue(with_key(name)), 5_000).await;
+        assert_eq!(
+            decode_error_codes(name.clone(), SERVICES_MAX).await,
+            [None; 2]
+        );
+        let maps = decode_error_codes(Kind::StructValue(with_key(name)), 5_000).await;
         assert_eq!(maps, [Some(Code::ResourceExhausted); 2]);
     }
 }

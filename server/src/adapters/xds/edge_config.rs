@@ -12,6 +12,7 @@ pub use trimtab_registry::source::SourceNamespace;
 use crate::adapters::xds::error::XdsError;
 use crate::adapters::xds::names::SERVICES_MAX;
 
+/// Maximum number of entries in a map-valued setting.
 const ENTRIES_MAX: usize = 256;
 
 /// Maximum length of a hostname, header name or cookie name.
@@ -62,45 +63,49 @@ impl EdgeConfig {
     pub(super) fn from_metadata(fields: &BTreeMap<String, Value>) -> Result<EdgeConfig, XdsError> {
         let service = |value: &Value| ServiceName::parse_ignoring_case(text(value)?).ok();
         let rule = format!("must be a list of at most {SERVICES_MAX} service names");
-        let services = field(fields, "trimtab.services", &rule, |value| {
-            list(value, SERVICES_MAX)?.iter().map(service).collect()
+        let services = parse_field(fields, "trimtab.services", &rule, |value| {
+            parse_list(value, SERVICES_MAX)?
+                .iter()
+                .map(service)
+                .collect()
         })?;
 
         let rule = format!(
             "must map hostnames (without ports) to services, with at most {ENTRIES_MAX} entries"
         );
-        let hosts = field(fields, "trimtab.hosts", &rule, |value| {
-            map(value, is_name, service)
+        let hosts = parse_field(fields, "trimtab.hosts", &rule, |value| {
+            parse_map(value, is_name, service)
         })?;
 
         let rule = format!(
             "must map services to timeouts between 0.001 and 86400 seconds, with at most \
              {ENTRIES_MAX} entries"
         );
-        let timeouts = field(fields, "trimtab.response_timeouts", &rule, |value| {
-            map(value, |key| key == "*" || is_name(key), seconds)
+        let timeouts = parse_field(fields, "trimtab.response_timeouts", &rule, |value| {
+            parse_map(value, |key| key == "*" || is_name(key), parse_seconds)
         })?;
 
         let is_set = |path| {
-            field(fields, path, "must be true or false", flag).map(Option::unwrap_or_default)
+            parse_field(fields, path, "must be true or false", parse_bool)
+                .map(Option::unwrap_or_default)
         };
         let rule = "must be IP:PORT, for example 127.0.0.1:8080";
-        let address = |path| field(fields, path, rule, |value| text(value)?.parse().ok());
-        let proxies = field(
+        let address = |path| parse_field(fields, path, rule, |value| text(value)?.parse().ok());
+        let proxies = parse_field(
             fields,
             "trimtab.trusted_proxies",
             "must be an integer from 0 to 255",
-            count,
+            parse_u8,
         )?;
 
-        let header = field(fields, "trimtab.sticky_header", NAME_RULE, name)?;
-        let cookie = field(fields, "trimtab.sticky_cookie", NAME_RULE, name)?;
+        let header = parse_field(fields, "trimtab.sticky_header", NAME_RULE, parse_name)?;
+        let cookie = parse_field(fields, "trimtab.sticky_cookie", NAME_RULE, parse_name)?;
         if header.is_some() && cookie.is_some() {
             let rule = "cannot be combined with trimtab.sticky_header";
             return Err(XdsError::metadata("trimtab.sticky_cookie", rule));
         }
 
-        let namespace = field(
+        let namespace = parse_field(
             fields,
             "trimtab.namespace",
             "must be SOURCE/NAMESPACE",
@@ -126,7 +131,7 @@ impl EdgeConfig {
 }
 
 /// Parses an optional field, using `rule` as the error message if `parse` returns `None`.
-fn field<T>(
+fn parse_field<T>(
     fields: &BTreeMap<String, Value>,
     path: &'static str,
     rule: &str,
@@ -149,12 +154,12 @@ fn is_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
-fn name(value: &Value) -> Option<String> {
+fn parse_name(value: &Value) -> Option<String> {
     text(value).filter(|name| is_name(name)).map(str::to_owned)
 }
 
 /// Parses an object into a map with lowercase keys.
-fn map<T>(
+fn parse_map<T>(
     value: &Value,
     is_key: fn(&str) -> bool,
     parse: impl Fn(&Value) -> Option<T>,
@@ -173,7 +178,7 @@ fn map<T>(
     }
 }
 
-fn seconds(value: &Value) -> Option<Duration> {
+fn parse_seconds(value: &Value) -> Option<Duration> {
     match value.kind {
         Some(Kind::NumberValue(seconds @ 0.001..=86_400.0)) => {
             Some(Duration::from_secs_f64(seconds))
@@ -182,21 +187,21 @@ fn seconds(value: &Value) -> Option<Duration> {
     }
 }
 
-fn list(value: &Value, length_max: usize) -> Option<&[Value]> {
+fn parse_list(value: &Value, length_max: usize) -> Option<&[Value]> {
     match &value.kind {
         Some(Kind::ListValue(list)) if list.values.len() <= length_max => Some(&list.values),
         _ => None,
     }
 }
 
-fn flag(value: &Value) -> Option<bool> {
+fn parse_bool(value: &Value) -> Option<bool> {
     match value.kind {
         Some(Kind::BoolValue(flag)) => Some(flag),
         _ => None,
     }
 }
 
-fn count(value: &Value) -> Option<u8> {
+fn parse_u8(value: &Value) -> Option<u8> {
     match value.kind {
         Some(Kind::NumberValue(number)) if f64::from(number as u8) == number => Some(number as u8),
         _ => None,

@@ -33,7 +33,7 @@ const PENDING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const UNUSED_MAX: usize = 1_000;
 
 /// Maximum number of services to resolve concurrently.
-const SERVICES_MAX: usize = 16;
+const CONCURRENT_SERVICES_MAX: usize = 16;
 
 /// Maximum number of concurrent lookups per service.
 const LOOKUPS_PER_SERVICE_MAX: usize = 8;
@@ -65,9 +65,9 @@ struct Hosts {
     /// Number of completed lookup rounds.
     round: u64,
     /// Whether hostnames have been added since the last round started.
-    has_new: bool,
+    has_new_names: bool,
     /// Whether a round is in progress.
-    is_busy: bool,
+    is_resolving: bool,
     /// When the service started waiting for new hostnames. Cleared once none are pending.
     pending_since: Option<Instant>,
     /// Whether the wait has exceeded [`PENDING_TIMEOUT`].
@@ -89,14 +89,14 @@ impl HostResolver {
     ///
     /// The flag is `true` if the address is a hostname, in which case the result may change.
     pub(super) fn find(&self, service: &ServiceName, address: &Address) -> (Resolution, bool) {
-        if let Some(numeric) = address.numeric() {
+        if let Some(numeric) = address.socket_addr() {
             return (Resolution::Address(numeric), false);
         }
 
         let mut services = self.services();
         let hosts = services.entry(service.clone()).or_default();
         let host = hosts.known.entry(address.clone()).or_insert_with(|| {
-            hosts.has_new = true;
+            hosts.has_new_names = true;
             hosts.pending_since.get_or_insert_with(Instant::now);
             self.new_names.notify_one();
             Host {
@@ -163,7 +163,7 @@ impl HostResolver {
 
     /// Resolves hostnames until the future is dropped.
     pub(super) async fn run(&self) {
-        let permits = Semaphore::new(SERVICES_MAX);
+        let permits = Semaphore::new(CONCURRENT_SERVICES_MAX);
         let mut rounds = FuturesUnordered::new();
         let mut refresh = interval(REFRESH_INTERVAL);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -173,7 +173,7 @@ impl HostResolver {
         loop {
             let new_rounds = tokio::select! {
                 _ = refresh.tick() => self.start_rounds(|_| true),
-                () = self.new_names.notified() => self.start_rounds(|hosts| hosts.has_new),
+                () = self.new_names.notified() => self.start_rounds(|hosts| hosts.has_new_names),
                 Some(()) = rounds.next() => continue,
                 _ = check.tick() => {
                     self.expire_pending();
@@ -197,9 +197,9 @@ impl HostResolver {
     fn start_rounds(&self, due: impl Fn(&Hosts) -> bool) -> Vec<(ServiceName, Vec<Address>)> {
         let mut new_rounds = Vec::new();
         for (service, hosts) in &mut *self.services() {
-            if !hosts.is_busy && due(hosts) {
-                hosts.is_busy = true;
-                hosts.has_new = false;
+            if !hosts.is_resolving && due(hosts) {
+                hosts.is_resolving = true;
+                hosts.has_new_names = false;
                 new_rounds.push((service.clone(), hosts.known.keys().cloned().collect()));
             }
         }
@@ -236,7 +236,7 @@ impl HostResolver {
             .known
             .retain(|_, host| host.used_in_round + ROUNDS_KEPT >= round);
         hosts.round += 1;
-        hosts.is_busy = false;
+        hosts.is_resolving = false;
         if hosts
             .known
             .values()
@@ -246,7 +246,7 @@ impl HostResolver {
             hosts.is_overdue = false;
         }
 
-        if hosts.has_new {
+        if hosts.has_new_names {
             self.new_names.notify_one();
         }
         if hosts.known.is_empty() {

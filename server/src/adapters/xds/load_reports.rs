@@ -19,6 +19,7 @@ use crate::callers::connected::ConnectionId;
 use crate::callers::reports::report_limit::{REPORT_INTERVAL, ReportLimit};
 use crate::convert;
 
+/// Maximum number of clusters in one load report.
 const CLUSTERS_MAX: usize = 16_384;
 
 /// A client's load reporting stream. The server sends a single response, which configures
@@ -67,7 +68,7 @@ impl LoadReports {
     }
 
     /// Records a load report. Clients omit clusters that had no traffic.
-    fn add(&mut self, now: Duration, request: &LoadStatsRequest) -> Result<(), Status> {
+    fn record_report(&mut self, now: Duration, request: &LoadStatsRequest) -> Result<(), Status> {
         if request.cluster_stats.len() > CLUSTERS_MAX {
             return Err(Status::invalid_argument(format!(
                 "load report exceeds the limit of {CLUSTERS_MAX} clusters"
@@ -86,8 +87,8 @@ impl LoadReports {
 
         shared
             .reports
-            .count_dependencies(now, &reporter.source, &report.loads);
-        shared.reports.report(now, identity, report.loads);
+            .record_dependencies(now, &reporter.source, &report.loads);
+        shared.reports.record_report(now, identity, report.loads);
         shared
             .callers
             .replace_in_flight(reporter.connection, report.in_flight);
@@ -105,13 +106,13 @@ impl Stream for LoadReports {
         };
 
         let now = self.shared.started.elapsed();
-        if !self.report_limit.allows(now) {
+        if !self.report_limit.try_acquire(now) {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
 
         let is_first = self.reporter.is_none();
-        if let Err(status) = self.add(now, &report) {
+        if let Err(status) = self.record_report(now, &report) {
             return Poll::Ready(Some(Err(status)));
         }
 

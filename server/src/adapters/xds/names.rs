@@ -10,6 +10,7 @@ pub const EDGE_ROUTE: &str = "trimtab:edge";
 /// The domain suffix for service names in URLs. Matches the client crate.
 pub const DOMAIN: &str = ".trimtab";
 
+/// Maximum number of services that one stream may subscribe to.
 pub const SERVICES_MAX: usize = 1_024;
 
 /// Sub-zone prefix for single-instance localities.

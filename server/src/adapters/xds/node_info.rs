@@ -52,7 +52,7 @@ impl ClientInfo {
     ///
     /// Fails if the `trimtab` metadata is invalid.
     pub fn from_node(node: Node) -> Result<ClientInfo, XdsError> {
-        let kind = kind(&node.user_agent_name, node.user_agent_version_type);
+        let kind = format_user_agent(&node.user_agent_name, node.user_agent_version_type);
 
         let settings = node
             .metadata
@@ -73,7 +73,10 @@ impl ClientInfo {
                 _ => String::new(),
             },
             edge: EdgeConfig::from_metadata(&fields)?,
-            certificates: fields.get("certificates").map(certificates).transpose()?,
+            certificates: fields
+                .get("certificates")
+                .map(parse_certificate_source)
+                .transpose()?,
         })
     }
 
@@ -93,7 +96,7 @@ impl ClientInfo {
 }
 
 /// Formats a user agent and version, such as `envoy 1.40.0`.
-fn kind(user_agent: &str, version: Option<UserAgentVersionType>) -> String {
+fn format_user_agent(user_agent: &str, version: Option<UserAgentVersionType>) -> String {
     let version = match version {
         Some(UserAgentVersionType::UserAgentVersion(version)) => version,
         Some(UserAgentVersionType::UserAgentBuildVersion(build)) => {
@@ -120,7 +123,7 @@ fn kind(user_agent: &str, version: Option<UserAgentVersionType>) -> String {
     }
 }
 
-fn certificates(value: &Value) -> Result<CertificateSource, XdsError> {
+fn parse_certificate_source(value: &Value) -> Result<CertificateSource, XdsError> {
     match text(value) {
         Some("provider") => Ok(CertificateSource::Provider),
         Some(directory) if directory.starts_with('/') && directory.len() <= PATH_BYTES_MAX => {

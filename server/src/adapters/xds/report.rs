@@ -33,8 +33,8 @@ pub(super) struct Target {
     /// The key that the traffic is recorded under, with the group left unset.
     subject: Subject,
     /// The group that the route selected, or `None` if it no longer exists.
-    routed: Option<GroupName>,
-    /// The group that actually served the traffic. Differs from `routed` after a fallback.
+    routed_group: Option<GroupName>,
+    /// The group that actually served the traffic. Differs from `routed_group` after a fallback.
     pub(super) group: GroupName,
 }
 
@@ -48,9 +48,9 @@ impl Target {
         region: &str,
         latest: impl Fn(&ServiceName) -> Arc<Published>,
     ) -> Option<Target> {
-        let (service, routed) = names::group(cluster)?;
+        let (service, routed_group) = names::group(cluster)?;
         let latest = latest(&service);
-        let group = GroupName::parse(region).unwrap_or_else(|_| routed.clone());
+        let group = GroupName::parse(region).unwrap_or_else(|_| routed_group.clone());
         if !latest.has_group(&group) {
             return None;
         }
@@ -59,7 +59,7 @@ impl Target {
         let subject = Subject::new(&latest.present()?.view, None).by_rule(is_by_name);
         Some(Target {
             subject,
-            routed: latest.has_group(&routed).then_some(routed),
+            routed_group: latest.has_group(&routed_group).then_some(routed_group),
             group,
             latest,
         })
@@ -124,7 +124,7 @@ impl Report {
     pub(super) fn add_to_group(&mut self, target: &Target, load: Load) {
         self.add(target.subject(Some(target.group.clone())), load);
         // After a fallback, also record that the intended group was unreachable.
-        if target.routed.as_ref() != Some(&target.group) {
+        if target.routed_group.as_ref() != Some(&target.group) {
             self.add_unreachable(target, load.requests);
         }
     }
@@ -153,7 +153,7 @@ impl Report {
     pub(super) fn add_dropped(&mut self, target: &Target, requests: u64) {
         let mut subject = target.subject(None);
         if subject.is_by_name {
-            subject.called.clone_from(&target.routed);
+            subject.called.clone_from(&target.routed_group);
         } else {
             self.add_unreachable(target, requests);
         }
@@ -174,7 +174,7 @@ impl Report {
     /// Records response samples. Samples from a fallback are discarded, because Envoy attributed
     /// them to the wrong release.
     pub(super) fn add_samples(&mut self, target: &Target, sampled: SampleKey, responses: u64) {
-        if target.routed.as_ref() == Some(&target.group) {
+        if target.routed_group.as_ref() == Some(&target.group) {
             let subject = target.subject(Some(target.group.clone()));
             self.loads
                 .entry(subject)
@@ -195,9 +195,9 @@ impl Report {
     }
 
     fn add_unreachable(&mut self, target: &Target, unreachable: u64) {
-        if target.routed.is_some() {
+        if target.routed_group.is_some() {
             self.add(
-                target.subject(target.routed.clone()),
+                target.subject(target.routed_group.clone()),
                 Load {
                     unreachable,
                     ..Load::default()

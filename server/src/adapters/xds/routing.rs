@@ -81,7 +81,7 @@ impl Routing {
                     clusters.push((name, u64::from(weight) * share));
                 }
             }
-            fit(clusters)
+            scale_to_u32(clusters)
         };
 
         let by_name = |group: &GroupName| split(&[(group, 1)], RoutedBy::Name);
@@ -224,7 +224,7 @@ fn bucket_ranges<'a>(
 
     // Traffic is going to fallback groups, which have no existing ranges to preserve.
     if coverage.level != Level::Weighted {
-        return divide(0..WHOLE, &active);
+        return split_range(0..WHOLE, &active);
     }
 
     let order = &route.bucket_order;
@@ -245,17 +245,17 @@ fn bucket_ranges<'a>(
             )
         })
         .collect();
-    divide(0..WHOLE, &ordered)
+    split_range(0..WHOLE, &ordered)
         .into_iter()
         .flat_map(|(range, group)| match active_weight(group) {
             Some(_) => vec![(range, group)],
-            None => divide(range, &active),
+            None => split_range(range, &active),
         })
         .collect()
 }
 
 /// Splits a range among groups in proportion to weight, omitting empty subranges.
-fn divide<'a>(
+fn split_range<'a>(
     range: Range<u32>,
     groups: &[(&'a GroupName, u32)],
 ) -> Vec<(Range<u32>, &'a GroupName)> {
@@ -277,7 +277,7 @@ fn divide<'a>(
 }
 
 /// Drops zero weights and scales the rest so that their sum fits in a `u32`.
-fn fit(mut weights: Vec<(String, u64)>) -> Split {
+fn scale_to_u32(mut weights: Vec<(String, u64)>) -> Split {
     weights.retain(|(_, weight)| *weight > 0);
     weights.sort();
 
@@ -311,7 +311,7 @@ mod tests {
             &catalog.view(),
             Audience::default(),
             &Preferences::default(),
-            Address::numeric,
+            Address::socket_addr,
         );
         let buckets = snapshot.routing.buckets.iter();
         buckets
@@ -338,7 +338,7 @@ mod tests {
         for weight in [1, 10_000, 200_000_000, u32::MAX] {
             let mut weights: Vec<_> = names().map(|name| (name, u64::from(weight))).collect();
             weights[0].1 = 1;
-            let weights = fit(weights);
+            let weights = scale_to_u32(weights);
             let sum: u64 = weights.iter().map(|(_, weight)| u64::from(*weight)).sum();
             assert!(sum <= u64::from(u32::MAX), "{weight}: {sum}");
             assert!(weights.iter().all(|(_, weight)| *weight > 0));

@@ -86,7 +86,7 @@ impl XdsServer {
         let address = self.address;
         let stop = components.cluster.stop.clone();
         let mut bound = Some(self);
-        stop.run_until_cancelled(caught_up(&components)).await;
+        stop.run_until_cancelled(until_caught_up(&components)).await;
 
         while !stop.is_cancelled() {
             let opened = match bound.take() {
@@ -122,7 +122,7 @@ impl XdsServer {
 }
 
 /// Waits until this replica has caught up and any settling period after a restore has passed.
-async fn caught_up(components: &Components) {
+async fn until_caught_up(components: &Components) {
     if let Some(at) = components.cluster.settles_at {
         sleep_until(at).await;
     }
@@ -148,7 +148,7 @@ async fn until_not_serving(components: &Components) {
 ///
 /// Completes when this replica loses its leader, or has served without one for
 /// [`LEADERLESS_OPEN_PERIOD`]. Never completes in a single-replica cluster.
-async fn should_close(components: &Components) {
+async fn until_failover_needed(components: &Components) {
     let handle = &components.cluster.raft;
     loop {
         if components.cluster.is_isolated() {
@@ -199,7 +199,7 @@ async fn serve_while_open(listener: TcpListener, acceptor: Acceptor, components:
             return;
         }
         () = snapshots.hosts.run() => {}
-        () = should_close(components) => {}
+        () = until_failover_needed(components) => {}
         () = until_not_serving(components) => {}
         () = components.cluster.stop.cancelled() => {}
     }
@@ -225,17 +225,17 @@ impl Service {
     /// shutting down.
     fn end_of_stream(&self, client: &ClientConnection) -> impl Future<Output = ()> + use<> {
         let closing = self.closing.clone();
-        let leaving = client.shutdown.clone();
+        let client_shutdown = client.shutdown.clone();
         async move {
             tokio::select! {
                 () = closing.cancelled() => {}
-                () = leaving.cancelled() => {}
+                () = client_shutdown.cancelled() => {}
             }
         }
     }
 
     /// Records the request statistics in an Envoy export.
-    fn count_export(
+    fn record_export(
         &self,
         client: &ClientConnection,
         part_of: &str,
@@ -247,9 +247,9 @@ impl Service {
         let report = reader::read(now, export, &mut shared.reports.hang_limits.lock(), latest);
 
         if client.is_gateway() && part_of == GATEWAY {
-            self.count_origins(now, &report);
+            self.record_origins(now, &report);
         } else {
-            shared.reports.count_dependencies(
+            shared.reports.record_dependencies(
                 now,
                 &client.source_of_requests(part_of),
                 &report.loads,
@@ -258,12 +258,12 @@ impl Service {
 
         shared
             .reports
-            .report(now, client.identity().map(Identity::as_str), report.loads);
+            .record_report(now, client.identity().map(Identity::as_str), report.loads);
         shared.callers.set_long_requests(now, report.in_flight);
     }
 
     /// Records a gateway's traffic as dependencies of the releases running on the source hosts.
-    fn count_origins(&self, now: Duration, report: &Report) {
+    fn record_origins(&self, now: Duration, report: &Report) {
         let mut origins = Vec::with_capacity(report.origins.len());
         for ((host, service), requests) in &report.origins {
             let release = self.callers.release_at(*host);
@@ -289,12 +289,17 @@ impl Service {
         match head.uri.path().rsplit('/').next() {
             Some("StreamAggregatedResources") => {
                 let permit = Permit::for_stream(&head.extensions, Resource::Subscriptions);
-                let session = Session::new(shared, client, permit, codec::discovery_requests(body));
-                Ok(codec::responses(session.responses().take_until(end)))
+                let session = Session::new(
+                    shared,
+                    client,
+                    permit,
+                    codec::decode_discovery_requests(body),
+                );
+                Ok(codec::encode_responses(session.responses().take_until(end)))
             }
             Some("StreamLoadStats") => {
-                let reports = LoadReports::new(shared, client, codec::load_reports(body));
-                Ok(codec::responses(reports.take_until(end)))
+                let reports = LoadReports::new(shared, client, codec::decode_load_reports(body));
+                Ok(codec::encode_responses(reports.take_until(end)))
             }
             Some("Export") => {
                 let service = self.clone();
@@ -304,10 +309,10 @@ impl Service {
                     .and_then(|value| value.to_str().ok())
                     .unwrap_or_default()
                     .to_owned();
-                let done = codec::exports(body)
+                let done = codec::decode_metric_exports(body)
                     .take(1)
-                    .map_ok(move |export| service.count_export(&client, &part_of, &export));
-                Ok(codec::responses(done.take_until(end)))
+                    .map_ok(move |export| service.record_export(&client, &part_of, &export));
+                Ok(codec::encode_responses(done.take_until(end)))
             }
             _ => Err(Status::unimplemented(
                 "unknown method: this port only serves xDS",

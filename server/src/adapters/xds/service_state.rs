@@ -1,4 +1,6 @@
 //! Per-service state for an xDS stream: what has been sent, and which clusters may still be in use.
+//!
+//! Points in time are `Duration`s since the replica started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,8 +17,8 @@ use crate::adapters::xds::subscription::TypeSubscription;
 /// is wrong. The client crate does the same.
 pub(super) const OUTAGE_DELAY: Duration = Duration::from_secs(60);
 
-/// Maximum time to delay the ack for a cluster's last instance, so that requests already assigned
-/// to the cluster can finish.
+/// When a cluster loses its last instance, the maximum time to wait before reporting that change as
+/// acknowledged. The wait lets requests that are already assigned to the cluster finish.
 ///
 /// gRPC stays subscribed to the cluster until those requests are sent or, in some languages,
 /// completed.
@@ -86,7 +88,7 @@ pub(super) struct Changes {
 #[derive(Debug, Default)]
 pub(super) struct ServiceState {
     /// Whether the service's initial state has been loaded.
-    pub(super) is_known: bool,
+    pub(super) is_loaded: bool,
     /// The most recently applied snapshot, or `None` if the service doesn't exist.
     pub(super) snapshot: Option<Arc<ServiceSnapshot>>,
     pub(super) changes: Changes,
@@ -98,11 +100,11 @@ pub(super) struct ServiceState {
     pub(super) last_sent: Option<Route>,
     pub(super) acked: Option<Route>,
     /// Whether the client has acknowledged a route on this stream.
-    pub(super) has_route: bool,
+    pub(super) has_acked_route: bool,
     /// Whether the client is a caller of this service. Acks are only reported for callers.
-    pub(super) is_called: bool,
+    pub(super) is_caller: bool,
     /// The highest revision reported as acknowledged.
-    pub(super) confirmed: u64,
+    pub(super) reported_revision: u64,
 }
 
 impl ServiceState {
@@ -111,7 +113,7 @@ impl ServiceState {
     pub(super) fn update(&mut self, now: Duration, snapshot: Option<Arc<ServiceSnapshot>>) {
         // A service without weights has no route to send, so treat it as unregistered.
         let snapshot = snapshot.filter(|snapshot| !snapshot.routing.weights.is_empty());
-        self.is_known = true;
+        self.is_loaded = true;
 
         let is_callable = |snapshot: &Option<Arc<ServiceSnapshot>>| {
             snapshot
@@ -383,7 +385,7 @@ impl ServiceState {
         // Until it acknowledges a route, the client may be using an unknown one from its previous
         // stream.
         let has_older_route = |retained: &RetainedCluster| {
-            !self.has_route && (self.is_called || retained.resource.is_none())
+            !self.has_acked_route && (self.is_caller || retained.resource.is_none())
         };
         let may_call = |cluster: &String, retained: &RetainedCluster| {
             is_named(cluster) || is_routed(cluster) || has_older_route(retained)

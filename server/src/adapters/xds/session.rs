@@ -41,6 +41,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Data shared by all streams.
 #[derive(Clone, Debug)]
 pub(super) struct SharedState {
+    /// When the replica started. Streams measure time from this instant.
     pub(super) started: Instant,
     /// When the warmup period ends, if the registry was just created.
     pub(super) warmup_until: Option<Instant>,
@@ -63,7 +64,7 @@ pub(super) struct Session {
     /// The quota held for this stream's subscriptions.
     permit: Permit,
     /// Services whose instances use hostnames. These are refreshed after each lookup round.
-    with_host_names: BTreeSet<ServiceName>,
+    services_with_hostnames: BTreeSet<ServiceName>,
     /// Yields after each round of hostname lookups.
     lookups: WatchStream<u64>,
     /// The last value seen in [`SharedState::failing`]. Always empty for clients other than Envoy.
@@ -86,7 +87,8 @@ pub(super) struct Session {
 struct WatchedService {
     subscription: Subscription,
     tracked: Arc<Mutex<TrackedService>>,
-    /// When to rebuild the snapshot even if the view hasn't changed.
+    /// When to rebuild the snapshot even if the view hasn't changed, measured from
+    /// [`SharedState::started`].
     expires_at: Option<Duration>,
 }
 
@@ -111,7 +113,7 @@ impl Drop for Session {
                 .callers
                 .mark_broken(now, connection, self.client.identity());
         }
-        self.release();
+        self.drop_subscriptions();
     }
 }
 
@@ -124,7 +126,7 @@ impl Session {
     ) -> Session {
         let warmup_until = shared.warmup_until.unwrap_or(shared.started);
         Session {
-            with_host_names: BTreeSet::new(),
+            services_with_hostnames: BTreeSet::new(),
             failing: Arc::default(),
             failing_changes: WatchStream::new(shared.failing.clone()),
             lookups: WatchStream::from_changes(shared.snapshots.hosts.rounds()),
@@ -181,14 +183,14 @@ impl Session {
 
         let waker = self.waker.clone();
         if let Err(error) = self.read_changes(&mut Context::from_waker(&waker)) {
-            self.release();
+            self.drop_subscriptions();
             self.error = Some(error);
         }
         waker.wake();
     }
 
     /// Drops all subscriptions and frees their memory.
-    fn release(&mut self) {
+    fn drop_subscriptions(&mut self) {
         self.services.clear();
         self.stream = Stream::default();
         self.shared.snapshots.evict_unused();
@@ -211,22 +213,22 @@ impl Session {
 
             self.stream
                 .handle_request(self.shared.started.elapsed(), request)?;
-            self.count_subscriptions()?;
-            self.connect();
+            self.charge_quota()?;
+            self.register_caller();
             self.run_actions();
         }
         Ok(Requests::LimitReached)
     }
 
     /// Charges the stream's subscriptions to the client's quota. Fails if they exceed it.
-    fn count_subscriptions(&mut self) -> Result<(), XdsError> {
-        Ok(self.permit.resize(self.stream.subscriptions())?)
+    fn charge_quota(&mut self) -> Result<(), XdsError> {
+        Ok(self.permit.resize(self.stream.quota_cost())?)
     }
 
     /// Registers the client as a caller after its first request.
     ///
     /// Also starts watching the service list once the client subscribes to all services.
-    fn connect(&mut self) {
+    fn register_caller(&mut self) {
         if let (None, Some(client)) = (self.connection, self.stream.client()) {
             // Node IDs aren't necessarily unique, so add a random suffix.
             let id = format!("{}#{:08x}", client.name, rand::random::<u32>());
@@ -259,7 +261,7 @@ impl Session {
             return;
         };
         let callers = &self.shared.callers;
-        for action in self.stream.actions() {
+        for action in self.stream.take_actions() {
             match action {
                 Action::Watch(service) => {
                     debug!(%service, "subscribed");
@@ -275,7 +277,7 @@ impl Session {
                     self.services.remove(&service);
                     self.shared.snapshots.untrack(&service);
                     sparse_map::shrink(&mut self.services);
-                    self.with_host_names.remove(&service);
+                    self.services_with_hostnames.remove(&service);
                     self.notifier.forget(&service);
                     callers.unsubscribe(connection, &service);
                 }
@@ -313,7 +315,7 @@ impl Session {
         }
 
         self.run_actions();
-        self.count_subscriptions()
+        self.charge_quota()
     }
 
     /// Forwards service list changes to the state machine.
@@ -331,7 +333,7 @@ impl Session {
 
             self.stream.exclude(&others);
             self.stream.set_registered(served)?;
-            self.count_subscriptions()?;
+            self.charge_quota()?;
             self.run_actions();
             // A poll that returns `Ready` doesn't register the waker, so schedule another poll to
             // avoid missing the next change.
@@ -343,7 +345,7 @@ impl Session {
     /// Schedules a refresh of the services that use hostnames whenever a lookup round completes.
     fn poll_lookups(&mut self, context: &mut Context<'_>) {
         while Pin::new(&mut self.lookups).poll_next(context).is_ready() {
-            for service in &self.with_host_names {
+            for service in &self.services_with_hostnames {
                 if let Some(watched) = self.services.get(service) {
                     watched.subscription.notify();
                 }
@@ -384,23 +386,23 @@ impl Session {
                 .snapshots
                 .look_up(now, &latest, &watched.tracked, client, has_alarm);
 
-        let has_names = match lookup {
+        let has_hostnames = match lookup {
             CacheLookup::Ready {
                 snapshot,
-                has_names,
+                has_hostnames,
                 expires_at,
             } => {
                 watched.expires_at = expires_at;
                 self.stream.update_service(now, &service, snapshot);
-                has_names
+                has_hostnames
             }
             // Hostnames are still being resolved, so retry after the next lookup round.
             CacheLookup::Pending => true,
         };
-        if has_names {
-            self.with_host_names.insert(service);
+        if has_hostnames {
+            self.services_with_hostnames.insert(service);
         } else {
-            self.with_host_names.remove(&service);
+            self.services_with_hostnames.remove(&service);
         }
     }
 
@@ -436,7 +438,7 @@ impl Session {
 
         loop {
             let now = self.shared.started.elapsed();
-            let response = self.stream.next(now);
+            let response = self.stream.next_response(now);
             self.run_actions();
             if let Some(response) = response {
                 return Ok(Poll::Ready(Some(response)));
@@ -445,7 +447,13 @@ impl Session {
             // With nothing to send, arm the timer for the next deadline. Loop again if it has
             // already passed.
             let expiry = self.expire_snapshots(now);
-            let Some(due) = self.stream.due(now).into_iter().chain(expiry).min() else {
+            let Some(due) = self
+                .stream
+                .next_deadline(now)
+                .into_iter()
+                .chain(expiry)
+                .min()
+            else {
                 break;
             };
             self.timer.as_mut().reset(self.shared.started + due);
@@ -472,7 +480,7 @@ impl Session {
             Ok(polled) => polled.map(|response| response.map(Ok)),
             Err(error) => {
                 self.has_ended = true;
-                self.release();
+                self.drop_subscriptions();
                 debug!(%error, "xDS stream failed");
                 let status = match &error {
                     XdsError::Request(code, message) => Status::new(*code, message),

@@ -16,6 +16,8 @@ use trimtab_registry::view::ServiceView;
 pub(super) const STEPS: u32 = 10;
 
 /// Tracks which of a service's instances are ramping up.
+///
+/// Points in time are `Duration`s since the replica started.
 #[derive(Debug, Default)]
 pub(super) struct SlowStart {
     /// The latest view. Instances in the first view skip slow start, because their age is unknown.
@@ -60,7 +62,7 @@ impl SlowStart {
 
     /// Returns when the next step begins, or `None` if no instance is ramping up.
     pub(super) fn next_step(&self, view: &ServiceView, now: Duration) -> Option<Duration> {
-        Schedule::from_view(view).next(self.last_ready?, now)
+        Schedule::from_view(view).next_boundary(self.last_ready?, now)
     }
 
     fn track_instances(&mut self, current: &ServiceView, next: &ServiceView, now: Duration) {
@@ -109,7 +111,7 @@ impl Schedule {
     }
 
     /// Returns the next step boundary, or `None` if the ramp that began at `since` is complete.
-    fn next(self, since: Duration, now: Duration) -> Option<Duration> {
+    fn next_boundary(self, since: Duration, now: Duration) -> Option<Duration> {
         let elapsed_steps = u64::try_from(now.as_millis()).ok()?.checked_div(self.0)?;
         (self.step(since, now) < STEPS).then(|| Duration::from_millis((elapsed_steps + 1) * self.0))
     }

@@ -159,7 +159,7 @@ impl ServiceSnapshot {
         let weighting = audience.weighting(route.policy.balancing);
         let mut clusters = BTreeMap::new();
         for (transport, parts) in by_transport {
-            let fallbacks = fallbacks(&parts, coverage.trusts_suspect);
+            let fallbacks = fallback_tiers(&parts, coverage.trusts_suspect);
             for part in parts {
                 let name = |routed_by| {
                     names::cluster(&view.service, part.group.name, transport, routed_by)
@@ -180,8 +180,9 @@ impl ServiceSnapshot {
                     None => vec![part.members],
                 };
 
-                // By-name clusters have no fallbacks. Always build one for Envoy, since an older
-                // route may reference it even if the current one doesn't.
+                // Add the by-name cluster first, because it must not include fallbacks. Envoy
+                // always gets this cluster, since it may still be using an older route that
+                // references it.
                 let by_name = name(RoutedBy::Name);
                 if audience.is_envoy || routing.clusters().contains(&by_name) {
                     add_cluster(by_name, &tiers);
@@ -269,17 +270,17 @@ fn split_by_transport<'a>(
         for instance in &group.members {
             let part = parts.entry(audience.transport(instance)).or_default();
             let step = preferences.steps.get(instance.id()).copied();
-            if let Some(mut member) = member(group, instance, is_named, step, &find) {
+            if let Some(mut member) = to_member(group, instance, is_named, step, &find) {
                 member.has_host_name = audience.is_envoy;
                 part.push(member);
             }
         }
 
-        let group_capacity: u64 = parts.values().map(|members| capacity(members)).sum();
+        let group_capacity: u64 = parts.values().map(|members| total_weight(members)).sum();
         for (transport, members) in parts {
             let share = match group_capacity {
                 0 => full_share,
-                _ => (full_share * capacity(&members)).div_ceil(group_capacity),
+                _ => (full_share * total_weight(&members)).div_ceil(group_capacity),
             };
             shares
                 .entry(group.name)
@@ -306,7 +307,7 @@ fn zones_by_group(view: &ServiceView) -> BTreeMap<&GroupName, BTreeSet<&str>> {
 }
 
 /// Converts an instance to a cluster member, or returns `None` if its address is unresolved.
-fn member<'a>(
+fn to_member<'a>(
     group: &CoveredGroup<'a>,
     instance: &'a Instance,
     is_named: bool,
@@ -325,7 +326,7 @@ fn member<'a>(
     })
 }
 
-fn capacity(members: &[Member<'_>]) -> u64 {
+fn total_weight(members: &[Member<'_>]) -> u64 {
     members.iter().map(|member| u64::from(member.weight)).sum()
 }
 
@@ -338,7 +339,7 @@ fn capacity(members: &[Member<'_>]) -> u64 {
 /// Dark and retiring groups are normally excluded, since a brief network failure on the client
 /// could send them traffic. They're added, ahead of remote regions, only while the client is
 /// relying on suspect instances that may all be dead.
-fn fallbacks<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<Member<'a>>> {
+fn fallback_tiers<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<Member<'a>>> {
     let mut weighted: Vec<_> = parts.iter().filter(|part| part.group.weight > 0).collect();
     let instances: usize = parts.iter().map(|part| part.members.len()).sum();
     if weighted.len() * instances > FALLBACK_ENDPOINTS_MAX {
@@ -394,12 +395,12 @@ mod tests {
     use super::*;
     use crate::callers::views::fallback::testing::Catalog;
 
-    fn numeric(view: &ServiceView) -> ServiceSnapshot {
+    fn socket_addr(view: &ServiceView) -> ServiceSnapshot {
         ServiceSnapshot::new(
             view,
             Audience::default(),
             &Preferences::default(),
-            Address::numeric,
+            Address::socket_addr,
         )
     }
 
@@ -487,7 +488,7 @@ mod tests {
                 &catalog.view(),
                 audience,
                 &Preferences::default(),
-                Address::numeric,
+                Address::socket_addr,
             );
             let body = snapshot.clusters["catalog/v1"].resource.body.value.clone();
             let localities = ClusterLoadAssignment::decode(body)
@@ -562,7 +563,7 @@ mod tests {
             &catalog.view(),
             audience,
             &Preferences::default(),
-            Address::numeric,
+            Address::socket_addr,
         );
         let v1_tls = "catalog/v1/spiffe:%2F%2Ftrimtab/service/catalog";
         let v2_tls = "catalog/v2/spiffe:%2F%2Ftrimtab/service/catalog";

@@ -1,4 +1,6 @@
 //! Caches xDS snapshots so that similar clients can share them.
+//!
+//! Points in time are `Duration`s since the replica started.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -24,7 +26,7 @@ const OTHER_ZONE: &str = "*";
 /// Weak references to the snapshots that streams are currently using.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotCache {
-    /// Keyed by service, audience and preferred zone.
+    /// The latest snapshot for each combination of service, audience and preferred zone.
     cache: DashMap<(ServiceName, Audience, Option<String>), CachedSnapshot>,
     services: DashMap<ServiceName, Weak<Mutex<TrackedService>>>,
     pub(super) hosts: HostResolver,
@@ -58,7 +60,7 @@ pub(super) enum CacheLookup {
         /// `None` if the service is not registered.
         snapshot: Option<Arc<ServiceSnapshot>>,
         /// Whether the snapshot depends on hostnames, whose addresses may change.
-        has_names: bool,
+        has_hostnames: bool,
         /// When to repeat the lookup even if the view hasn't changed.
         expires_at: Option<Duration>,
     },
@@ -97,7 +99,7 @@ impl SnapshotCache {
             *tracked.lock() = TrackedService::default();
             return CacheLookup::Ready {
                 snapshot: None,
-                has_names: false,
+                has_hostnames: false,
                 expires_at: None,
             };
         };
@@ -129,12 +131,12 @@ impl SnapshotCache {
         if let Some(snapshot) = cache.snapshot.upgrade().filter(is_same) {
             return CacheLookup::Ready {
                 snapshot: Some(snapshot),
-                has_names: cache.round.is_some(),
+                has_hostnames: cache.round.is_some(),
                 expires_at,
             };
         }
 
-        let has_names = Cell::new(false);
+        let has_hostnames = Cell::new(false);
         let is_complete = Cell::new(true);
         let steps = tracked.lock().slow_start.steps_at(view, now);
         let preferences = Preferences {
@@ -144,7 +146,7 @@ impl SnapshotCache {
         };
         let snapshot = ServiceSnapshot::new(view, audience, &preferences, |address| {
             let (found, is_name) = self.hosts.find(&view.service, address);
-            has_names.set(has_names.get() || is_name);
+            has_hostnames.set(has_hostnames.get() || is_name);
             match found {
                 Resolution::Address(at) => Some(at),
                 Resolution::NotFound => None,
@@ -155,7 +157,7 @@ impl SnapshotCache {
             }
         });
 
-        if has_names.get() {
+        if has_hostnames.get() {
             self.hosts.drop_unused(view);
         }
         if !is_complete.get() {
@@ -165,13 +167,13 @@ impl SnapshotCache {
         let snapshot = Arc::new(snapshot);
         *cache = CachedSnapshot {
             snapshot: Arc::downgrade(&snapshot),
-            round: has_names.get().then_some(round),
+            round: has_hostnames.get().then_some(round),
             expires_at,
             has_alarm,
         };
         CacheLookup::Ready {
             snapshot: Some(snapshot),
-            has_names: has_names.get(),
+            has_hostnames: has_hostnames.get(),
             expires_at,
         }
     }

@@ -43,6 +43,7 @@ const RESOURCE_NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to hold back the first edge route while Envoy accepts every service's clusters.
 const CLUSTER_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A side effect that the session must perform on the state machine's behalf.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Action {
     Watch(ServiceName),
@@ -55,6 +56,7 @@ pub enum Action {
     Nack(ServiceName, String),
 }
 
+/// The protocol state of one stream. Points in time are `Duration`s since the replica started.
 #[derive(Debug, Default)]
 pub struct Stream {
     client: Option<ClientInfo>,
@@ -195,26 +197,26 @@ impl Stream {
     ///
     /// Each service and resource name counts as one. Long names and retained endpoints cost extra,
     /// in proportion to their memory use.
-    pub fn subscriptions(&self) -> usize {
+    pub fn quota_cost(&self) -> usize {
         let names: usize = self
             .subscriptions
             .iter()
-            .map(|subscription| subscription.count)
+            .map(|subscription| subscription.quota_cost)
             .sum();
         let retained = self.services.values().map(ServiceState::retained_bytes);
         self.services.len() + names + retained.sum::<usize>() / SUBSCRIPTION_BYTES
     }
 
     /// Takes the queued actions for the session to execute.
-    pub fn actions(&mut self) -> Vec<Action> {
+    pub fn take_actions(&mut self) -> Vec<Action> {
         if self.has_updates {
             self.advance();
         }
         std::mem::take(&mut self.actions)
     }
 
-    /// Returns the next deadline at which to call [`Stream::next`], even if nothing else happens.
-    pub fn due(&self, now: Duration) -> Option<Duration> {
+    /// Returns the next time to call [`Stream::next_response`], even if nothing else happens.
+    pub fn next_deadline(&self, now: Duration) -> Option<Duration> {
         if self.keeps_previous_view(now) {
             return Some(self.warmup_until);
         }
@@ -234,7 +236,7 @@ impl Stream {
     }
 
     /// Returns the next response to send, if any.
-    pub fn next(&mut self, now: Duration) -> Option<DiscoveryResponse> {
+    pub fn next_response(&mut self, now: Duration) -> Option<DiscoveryResponse> {
         if self.has_updates {
             self.advance();
         }
@@ -252,7 +254,7 @@ impl Stream {
 
         // Wait until every watched service has loaded, to avoid reporting a service as missing just
         // because its view hasn't arrived.
-        if self.services.values().any(|state| !state.is_known) {
+        if self.services.values().any(|state| !state.is_loaded) {
             return None;
         }
         Type::ALL
@@ -285,7 +287,7 @@ impl Stream {
     }
 
     /// Returns the services in the edge route.
-    fn edge(&self) -> &BTreeSet<ServiceName> {
+    fn edge_services(&self) -> &BTreeSet<ServiceName> {
         match &self.client {
             Some(client) if !client.edge.services.is_empty() => &client.edge.services,
             _ => &self.registered,
@@ -307,11 +309,11 @@ impl Stream {
             let edge = self.client.as_ref().map(|client| &client.edge);
             let listens = self.subscription(Type::Listener).is_wildcard
                 && edge.is_some_and(|edge| edge.listen.is_some());
-            let is_called = listens || self.subscription(Type::Route).names.contains(EDGE_ROUTE);
+            let is_caller = listens || self.subscription(Type::Route).names.contains(EDGE_ROUTE);
             requested.extend(
-                self.edge()
+                self.edge_services()
                     .iter()
-                    .map(|service| (service.clone(), is_called)),
+                    .map(|service| (service.clone(), is_caller)),
             );
         }
 
@@ -344,13 +346,13 @@ impl Stream {
             is_retained
         });
 
-        for (service, is_called) in requested {
+        for (service, is_caller) in requested {
             let state = self.services.entry(service.clone()).or_insert_with(|| {
                 actions.push(Action::Watch(service.clone()));
                 ServiceState::default()
             });
-            if is_called && !state.is_called {
-                state.is_called = true;
+            if is_caller && !state.is_caller {
+                state.is_caller = true;
                 actions.push(Action::AddCaller(service));
             }
         }
@@ -381,7 +383,7 @@ impl Stream {
                 for service in self.services_for_route(name) {
                     if let Some(state) = self.services.get_mut(&service) {
                         state.acked = state.last_sent.clone();
-                        state.has_route = true;
+                        state.has_acked_route = true;
                     }
                 }
             }
@@ -415,7 +417,7 @@ impl Stream {
     fn services_for_route(&self, name: &str) -> Vec<ServiceName> {
         match names::service(name) {
             Some(service) if self.services.contains_key(&service) => vec![service],
-            _ => self.edge().iter().cloned().collect(),
+            _ => self.edge_services().iter().cloned().collect(),
         }
     }
 
@@ -463,8 +465,8 @@ impl Stream {
             }
 
             let revision = state.acked_revision(clusters, endpoints);
-            if state.is_called && revision > state.confirmed {
-                state.confirmed = revision;
+            if state.is_caller && revision > state.reported_revision {
+                state.reported_revision = revision;
                 self.actions.push(Action::Ack(service.clone(), revision));
             }
         }
@@ -500,7 +502,7 @@ impl Stream {
         }
 
         let is_waiting = self
-            .edge()
+            .edge_services()
             .iter()
             .filter_map(|service| self.services.get(service))
             .any(|state| state.snapshot.is_some() && state.sendable.is_none());
@@ -540,7 +542,7 @@ impl Stream {
 
     /// Records the routes that were just sent.
     fn record_sent_routes(&mut self) {
-        for state in self.services.values_mut().filter(|state| state.is_called) {
+        for state in self.services.values_mut().filter(|state| state.is_caller) {
             // If the route matches the latest snapshot, record it with that snapshot's revision so
             // that the ACK confirms the latest revision.
             state.last_sent = state.sendable.clone().map(|route| match &state.snapshot {

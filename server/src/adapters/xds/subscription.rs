@@ -1,4 +1,6 @@
 //! Tracks subscribed names, sent versions and ACKs for one resource type on an xDS stream.
+//!
+//! Points in time are `Duration`s since the replica started.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -15,10 +17,11 @@ use super::names::{self, Type};
 use super::resources::Resource;
 use crate::adapters::xds::error::XdsError;
 
+/// Maximum number of resource names per type on one stream.
 const NAMES_MAX: usize = 16_384;
 
 /// A resource name costs one extra subscription for each multiple of this length.
-const NAME_BYTES: usize = 256;
+const NAME_BYTES_PER_SUBSCRIPTION: usize = 256;
 
 /// The gRPC status code for a resource that does not exist.
 const NOT_FOUND: i32 = 5;
@@ -36,7 +39,7 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Soft size limit for endpoint and route responses. Remaining resources go in the next response.
 ///
 /// gRPC clients accept up to 4 MiB, and 20,000 instances encode to about 1.3 MB.
-const RESPONSE_BYTES_MAX: usize = 2 * 1024 * 1024;
+const RESPONSE_BYTES_SOFT_LIMIT: usize = 2 * 1024 * 1024;
 
 /// A resource version that was sent to the client.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -70,7 +73,7 @@ pub(super) struct AckResult {
 
 /// A response that the client has neither acknowledged nor rejected yet.
 #[derive(Debug)]
-struct Pending {
+struct PendingResponse {
     nonce: String,
     since: Duration,
     versions: BTreeMap<String, SentVersion>,
@@ -84,7 +87,7 @@ pub(super) struct TypeSubscription {
     /// The services that the resources in `names` belong to.
     pub(super) services: BTreeSet<ServiceName>,
     /// The quota cost of `names`, in subscriptions. Long names cost more than one.
-    pub(super) count: usize,
+    pub(super) quota_cost: usize,
     /// When the first request for this type arrived.
     pub(super) requested_at: Option<Duration>,
     /// Whether the client already has resources from a previous stream.
@@ -98,9 +101,9 @@ pub(super) struct TypeSubscription {
     has_responded: bool,
     /// The first resource that didn't fit in the last response.
     remaining: Option<String>,
-    pending: Option<Pending>,
+    pending: Option<PendingResponse>,
     /// The number of responses sent, which doubles as the latest nonce.
-    responses: u64,
+    response_count: u64,
 }
 
 impl TypeSubscription {
@@ -161,10 +164,10 @@ impl TypeSubscription {
             .iter()
             .filter_map(|name| names::resource_service(kind, name))
             .collect();
-        self.count = self
+        self.quota_cost = self
             .names
             .iter()
-            .map(|name| 1 + name.len() / NAME_BYTES)
+            .map(|name| 1 + name.len() / NAME_BYTES_PER_SUBSCRIPTION)
             .sum();
 
         if !self.is_wildcard {
@@ -182,7 +185,12 @@ impl TypeSubscription {
     }
 
     /// Records which resources in `response` the client accepted. `reason` is `Some` for a NACK.
-    fn record_ack(&mut self, kind: Type, response: Pending, reason: Option<String>) -> AckResult {
+    fn record_ack(
+        &mut self,
+        kind: Type,
+        response: PendingResponse,
+        reason: Option<String>,
+    ) -> AckResult {
         let mut ack = AckResult::default();
         let is_rejected = reason.is_some();
         ack.reason = reason.unwrap_or_default();
@@ -333,7 +341,7 @@ impl TypeSubscription {
                 Content::Known(sent, resource) => {
                     let last = last_sent.get(&name).copied().flatten();
                     let is_new = last.is_none_or(|last| last.version != sent.version);
-                    if is_new && !is_full_state && bytes >= RESPONSE_BYTES_MAX {
+                    if is_new && !is_full_state && bytes >= RESPONSE_BYTES_SOFT_LIMIT {
                         self.is_due = true;
                         self.remaining.get_or_insert(name);
                         continue;
@@ -346,7 +354,7 @@ impl TypeSubscription {
                     }
                 }
                 Content::Unknown if is_full_state => {
-                    response.resource_errors.push(unknown(&name));
+                    response.resource_errors.push(not_found_error(&name));
                     last_sent.insert(name, None);
                 }
                 Content::Unknown | Content::Unchanged => {}
@@ -355,10 +363,10 @@ impl TypeSubscription {
 
         self.last_sent = last_sent;
         self.has_responded = true;
-        self.responses += 1;
-        response.nonce = self.responses.to_string();
-        response.version_info = version(&self.last_sent);
-        self.pending = Some(Pending {
+        self.response_count += 1;
+        response.nonce = self.response_count.to_string();
+        response.version_info = response_version(&self.last_sent);
+        self.pending = Some(PendingResponse {
             nonce: response.nonce.clone(),
             since: now,
             versions,
@@ -367,7 +375,7 @@ impl TypeSubscription {
     }
 }
 
-fn unknown(name: &str) -> ResourceError {
+fn not_found_error(name: &str) -> ResourceError {
     ResourceError {
         resource_name: Some(ResourceName {
             name: name.to_owned(),
@@ -381,7 +389,7 @@ fn unknown(name: &str) -> ResourceError {
 
 /// Computes a response version by hashing resource names and versions, so that identical content
 /// has the same version on every replica.
-fn version(last_sent: &BTreeMap<String, Option<SentVersion>>) -> String {
+fn response_version(last_sent: &BTreeMap<String, Option<SentVersion>>) -> String {
     let mut bytes = Vec::new();
     for (name, sent) in last_sent {
         let version = sent.map_or(0, |sent| sent.version);
@@ -416,7 +424,7 @@ mod tests {
             let contents = names().into_iter().zip(1..).map(|(name, version)| {
                 let body = Any {
                     type_url: Type::Endpoints.url().to_owned(),
-                    value: vec![0; RESPONSE_BYTES_MAX * 2 / 3].into(),
+                    value: vec![0; RESPONSE_BYTES_SOFT_LIMIT * 2 / 3].into(),
                 };
                 let sent = SentVersion {
                     version,
@@ -461,7 +469,7 @@ mod tests {
             };
             (name, version)
         });
-        let response = Pending {
+        let response = PendingResponse {
             nonce: String::new(),
             since: Duration::ZERO,
             versions: sent.collect(),

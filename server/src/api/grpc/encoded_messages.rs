@@ -15,37 +15,43 @@ use crate::net::admission::decoded_size::{CheckedDecoder, Shape};
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 const OK: HeaderValue = HeaderValue::from_static("0");
 
+// These shapes estimate a request's memory use before it's decoded. Each gives the approximate
+// decoded size of one field, and the Protobuf field numbers of the nested messages that also count.
+
+/// A request without nested messages.
 static FLAT: Shape = Shape {
     field_bytes: 32,
     nested: &[],
 };
 
-/// The shape of `WatchRequest`. Field 5 is `load_reports`.
 static WATCH_REQUEST: Shape = Shape {
     field_bytes: 32,
-    nested: &[(
-        5,
-        &Shape {
-            field_bytes: 1_024,
-            nested: &[(1, &GROUP_LOAD)],
-        },
-    )],
+    nested: &[
+        (5, &LOAD_REPORTS), // load_reports
+    ],
 };
 
-/// The shape of `GroupLoad`. Field 12 is `methods`.
+static LOAD_REPORTS: Shape = Shape {
+    field_bytes: 1_024,
+    nested: &[
+        (1, &GROUP_LOAD), // loads
+    ],
+};
+
 static GROUP_LOAD: Shape = Shape {
     field_bytes: 48,
-    nested: &[(
-        12,
-        &Shape {
-            field_bytes: 48,
-            nested: &[],
-        },
-    )],
+    nested: &[
+        (12, &METHOD_LOAD), // methods
+    ],
+};
+
+static METHOD_LOAD: Shape = Shape {
+    field_bytes: 48,
+    nested: &[],
 };
 
 /// Decodes a watch stream's requests, limiting each to `bytes_max`.
-pub(super) fn watch_requests(body: Body, bytes_max: usize) -> Streaming<WatchRequest> {
+pub(super) fn decode_watch_requests(body: Body, bytes_max: usize) -> Streaming<WatchRequest> {
     let decoder = CheckedDecoder::new(&WATCH_REQUEST);
     Streaming::new_request(decoder, body, None, Some(bytes_max))
 }

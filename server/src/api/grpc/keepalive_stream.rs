@@ -44,14 +44,16 @@ pub(super) struct Session {
     id: StreamId,
     leases: LeaseCache,
     /// How many entries at the front of `leases` the leader has confirmed.
-    confirmed: usize,
+    confirmed_lease_count: usize,
     /// Leases that have already been told to retire.
     sent_retirements: HashSet<LeaseKey>,
+    /// Signals that some leases may be retiring, drained or in need of immediate renewal.
     notices: watch::Receiver<u64>,
-    /// The last route revision sent for each service, or 0 if none.
+    /// The last route revision sent for each service, or 0 if its route hasn't been sent yet.
     sent_routes: BTreeMap<ServiceName, u64>,
     /// Whether any route may have changed since the last response.
     has_new_routes: bool,
+    /// Signals that a route has changed.
     routes: watch::Receiver<u64>,
     /// The last set of drained leases sent, if any.
     sent_drained: Option<HashSet<LeaseKey>>,
@@ -68,11 +70,15 @@ impl Drop for Session {
         let leases = self.leases.keys().cloned().collect();
         let is_stopping = self.components.cluster.stop.is_cancelled();
 
-        // Ignore broken streams from clients with expired certificates, which could otherwise make
-        // all of their service's instances SUSPECT.
+        // A broken stream makes its instances SUSPECT. Don't report one if the client's certificate
+        // has expired, or that client could do this to every instance of its service.
         let is_broken = !self.is_finished && !is_stopping && !self.client.is_expired();
         // Only report confirmed leases, so that a client can't flood the leader with fake ones.
-        let broken = if is_broken { self.confirmed } else { 0 };
+        let broken = if is_broken {
+            self.confirmed_lease_count
+        } else {
+            0
+        };
 
         self.components
             .instances
@@ -90,8 +96,8 @@ impl Session {
     ) -> Session {
         Session {
             id: components.instances.keepalives.open_stream(),
-            notices: components.instances.keepalives.notices(),
-            routes: components.instances.keepalives.routes(),
+            notices: components.instances.keepalives.subscribe_to_notices(),
+            routes: components.instances.keepalives.subscribe_to_routes(),
             sent_routes: BTreeMap::new(),
             has_new_routes: false,
             sent_drained: None,
@@ -104,16 +110,16 @@ impl Session {
             requests,
             responses: VecDeque::new(),
             leases: LeaseCache::default(),
-            confirmed: 0,
+            confirmed_lease_count: 0,
             sent_retirements: HashSet::new(),
             is_finished: false,
         }
     }
 
     /// Returns the next response, or `None` once the stream has ended.
-    pub(super) async fn next(&mut self) -> Option<Result<KeepaliveResponse, Status>> {
+    pub(super) async fn next_response(&mut self) -> Option<Result<KeepaliveResponse, Status>> {
         let stop = self.components.cluster.stop.clone();
-        let leaving = self.client.shutdown.clone();
+        let client_shutdown = self.client.shutdown.clone();
         loop {
             if let Some(response) = self.responses.pop_front() {
                 self.is_finished = response.is_err();
@@ -127,7 +133,7 @@ impl Session {
             let must_disconnect = async {
                 tokio::select! {
                     () = stop.cancelled() => {}
-                    () = leaving.cancelled() => {}
+                    () = client_shutdown.cancelled() => {}
                     // Even an unhealthy replica attempts the first renewal before turning the
                     // client away, because it may be the only replica that the instance can reach.
                     _ = self.health.wait_for(|health| health.serving != Serving::Yes), if has_leases => {}
@@ -138,7 +144,7 @@ impl Session {
                     self.is_finished = true;
                     // Include any last-minute route changes in the final response.
                     self.has_new_routes = true;
-                    return Some(Ok(KeepaliveResponse { going_away: true, ..self.notice() }));
+                    return Some(Ok(KeepaliveResponse { going_away: true, ..self.build_notice() }));
                 }
                 request = self.requests.message() => {
                     let Ok(Some(request)) = request else { return None };
@@ -148,13 +154,13 @@ impl Session {
                 // Streams without leases ignore notices, so that a client can't open thousands of
                 // empty streams that wake on every change.
                 Ok(()) = self.notices.changed(), if has_leases => {
-                    if let Some(notice) = self.lease_notice() {
+                    if let Some(notice) = self.build_lease_notice() {
                         return Some(Ok(notice));
                     }
                 }
                 Ok(()) = self.routes.changed(), if has_leases => {
                     self.has_new_routes = true;
-                    let response = self.notice();
+                    let response = self.build_notice();
                     if !response.routes.is_empty() {
                         return Some(Ok(response));
                     }
@@ -165,16 +171,16 @@ impl Session {
 
     /// Builds a notice for leases that are retiring, drained or need immediate renewal. Returns
     /// `None` if there's nothing new.
-    fn lease_notice(&mut self) -> Option<KeepaliveResponse> {
-        let retire = self.newly_retiring();
+    fn build_lease_notice(&mut self) -> Option<KeepaliveResponse> {
+        let retire = self.take_new_retirements();
         let reused = self
             .components
             .instances
             .keepalives
-            .with_reused_address(self.leases.keys());
+            .displaced_leases(self.leases.keys());
         let keepalive_now: Vec<LeaseRef> = reused.iter().map(convert::lease_ref).collect();
         self.has_new_drains = true;
-        let drained = self.new_drains();
+        let drained = self.take_drain_changes();
 
         if retire.is_empty() && keepalive_now.is_empty() && drained.is_none() {
             return None;
@@ -183,7 +189,7 @@ impl Session {
             retire,
             keepalive_now,
             drained,
-            ..self.notice()
+            ..self.build_notice()
         })
     }
 
@@ -247,7 +253,7 @@ impl Session {
         }
 
         match rejection {
-            None => self.confirmed = self.leases.len(),
+            None => self.confirmed_lease_count = self.leases.len(),
             Some(status) => self.responses.push_back(Err(status)),
         }
     }
@@ -271,10 +277,10 @@ impl Session {
 
         // `moves` increments whenever any lease moves between streams. If it hasn't changed since
         // this stream claimed a lease, the claim still stands.
-        let moves = keepalives.moves();
+        let moves = keepalives.move_count();
         let mut are_held = true;
         for lease in &request.leases {
-            let (key, held_as_of) = self.leases.key(lease).map_err(from_invalid)?;
+            let (key, held_as_of) = self.leases.get_or_insert(lease).map_err(from_invalid)?;
             are_held &= *held_as_of == Some(moves);
             // Check permissions only the first time a lease appears on this stream.
             if held_as_of.is_none() {
@@ -310,9 +316,9 @@ impl Session {
 
         if !are_held {
             self.has_new_drains |= !keepalives.drained(keys.iter().skip(first_key)).is_empty();
-            let moves = keepalives.hold(self.id, keys.iter().skip(first_key));
+            let moves = keepalives.assign_leases(self.id, keys.iter().skip(first_key));
             for lease in &request.leases {
-                let (_, held_as_of) = self.leases.key(lease).map_err(from_invalid)?;
+                let (_, held_as_of) = self.leases.get_or_insert(lease).map_err(from_invalid)?;
                 *held_as_of = Some(moves);
             }
         }
@@ -342,14 +348,14 @@ impl Session {
         };
 
         // Retiring leases are only included in the first response.
-        let mut retire = self.newly_retiring();
+        let mut retire = self.take_new_retirements();
         for request in requests {
             let mut lost = request.leases;
             lost.retain(is_lost);
             let response = KeepaliveResponse {
                 lost,
                 retire: mem::take(&mut retire),
-                drained: self.new_drains(),
+                drained: self.take_drain_changes(),
                 ..self.base_response()
             };
             self.responses.push_back(Ok(response));
@@ -363,20 +369,20 @@ impl Session {
         let is_caught_up = self.components.cluster.raft.status().borrow().caught_up;
         KeepaliveResponse {
             revoked: if is_caught_up {
-                self.revoked.next()
+                self.revoked.take_update()
             } else {
                 None
             },
             allow_plaintext: tls.is_some_and(|tls| tls.allow_plaintext),
             cluster_id: self.components.cluster.raft.cluster_id(),
             restored_from: self.components.cluster.restored_from(),
-            routes: self.new_routes(),
+            routes: self.take_route_changes(),
             ..KeepaliveResponse::default()
         }
     }
 
     /// Builds an unsolicited response.
-    fn notice(&mut self) -> KeepaliveResponse {
+    fn build_notice(&mut self) -> KeepaliveResponse {
         KeepaliveResponse {
             unsolicited: true,
             ..self.base_response()
@@ -384,13 +390,13 @@ impl Session {
     }
 
     /// Returns the routes that have changed since they were last sent on this stream.
-    fn new_routes(&mut self) -> Vec<KnownRoute> {
+    fn take_route_changes(&mut self) -> Vec<KnownRoute> {
         if !mem::take(&mut self.has_new_routes) {
             return Vec::new();
         }
 
-        // Entries outlive their leases. To bound memory, prune them once the map is larger than any
-        // stream could need.
+        // A service stays in `sent_routes` after its last lease is gone. To bound memory, prune
+        // such services once the map has more entries than a stream can have leases.
         if self.sent_routes.len() > LEASES_PER_RENEWAL_MAX {
             let held: HashSet<_> = self
                 .leases
@@ -418,7 +424,7 @@ impl Session {
     }
 
     /// Returns this stream's drained leases if the set has changed since it was last sent.
-    fn new_drains(&mut self) -> Option<DrainedLeases> {
+    fn take_drain_changes(&mut self) -> Option<DrainedLeases> {
         // Don't send drains until the replica has caught up, since its list may be stale.
         if !self.has_new_drains || !self.components.cluster.raft.status().borrow().caught_up {
             return None;
@@ -439,7 +445,7 @@ impl Session {
     }
 
     /// Returns the retiring leases that the client hasn't been told about yet.
-    fn newly_retiring(&mut self) -> Vec<LeaseRef> {
+    fn take_new_retirements(&mut self) -> Vec<LeaseRef> {
         let retiring = self
             .components
             .instances

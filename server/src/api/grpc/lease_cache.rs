@@ -20,7 +20,8 @@ pub(super) struct LeaseCache {
     entries: Vec<(LeaseKey, HeldAsOf)>,
     /// Each lease's position in `entries`.
     indexes: HashMap<LeaseKey, usize>,
-    next: usize,
+    /// The position in `entries` that the next lookup checks first.
+    next_index: usize,
 }
 
 impl LeaseCache {
@@ -34,17 +35,17 @@ impl LeaseCache {
     }
 
     /// Looks up a lease, inserting it if it's new.
-    pub(super) fn key(
+    pub(super) fn get_or_insert(
         &mut self,
         lease_ref: &LeaseRef,
     ) -> Result<(&LeaseKey, &mut HeldAsOf), Invalid> {
-        let index = if self.is_at(self.next, lease_ref) {
-            self.next
+        let index = if self.is_at(self.next_index, lease_ref) {
+            self.next_index
         } else {
             self.find_or_insert(lease_ref)?
         };
 
-        self.next = if index + 1 < self.entries.len() {
+        self.next_index = if index + 1 < self.entries.len() {
             index + 1
         } else {
             0
@@ -70,7 +71,7 @@ impl LeaseCache {
     }
 
     fn find_or_insert(&mut self, lease_ref: &LeaseRef) -> Result<usize, Invalid> {
-        let key = convert::lease_key(lease_ref)?;
+        let key = convert::parse_lease_key(lease_ref)?;
         if let Some(index) = self.indexes.get(&key) {
             return Ok(*index);
         }
@@ -102,7 +103,7 @@ mod tests {
     }
 
     fn assert_found(cache: &mut LeaseCache, lease_ref: &LeaseRef) {
-        let (key, _) = cache.key(lease_ref).expect("names");
+        let (key, _) = cache.get_or_insert(lease_ref).expect("names");
         assert_eq!(convert::lease_ref(key), *lease_ref);
     }
 
@@ -133,7 +134,7 @@ mod tests {
         leases
             .iter()
             .for_each(|lease| assert_found(&mut cache, lease));
-        let key = convert::lease_key(&leases[1]).expect("names");
+        let key = convert::parse_lease_key(&leases[1]).expect("names");
         for _ in 0..2 {
             cache.remove(&key);
             assert_eq!(cache.len(), 4);
@@ -159,10 +160,10 @@ mod tests {
             .for_each(|lease| assert_found(&mut cache, lease));
         assert_eq!(cache.len(), 5);
         for lease in &leases {
-            let key = convert::lease_key(lease).expect("names");
+            let key = convert::parse_lease_key(lease).expect("names");
             cache.remove(&key);
         }
         assert_eq!(cache.len(), 0);
-        assert!(cache.key(&lease_ref("i 1", 7)).is_err());
+        assert!(cache.get_or_insert(&lease_ref("i 1", 7)).is_err());
     }
 }

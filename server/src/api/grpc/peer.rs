@@ -65,7 +65,7 @@ impl PeerService {
             Query::Acks(request) => Answer::Acks(self.acks(request).await?),
             Query::Load(request) => {
                 let now = components.cluster.started.elapsed();
-                let services = service_names(&request.services)?;
+                let services = parse_service_names(&request.services)?;
                 let reports = &components.callers.reports;
                 let load = if request.all_dependencies {
                     reports.all_dependencies(now)
@@ -77,7 +77,7 @@ impl PeerService {
                 Answer::Load(load)
             }
             Query::Alarms(request) => {
-                let services = service_names(&request.services)?;
+                let services = parse_service_names(&request.services)?;
                 Answer::Alarms(other_replicas::local_alarms(
                     &components.monitor,
                     &services,
@@ -101,13 +101,15 @@ impl PeerService {
     }
 
     async fn acks(&self, request: AcksRequest) -> Result<AcksResponse, Status> {
-        let services = service_names(&request.services)?;
+        let services = parse_service_names(&request.services)?;
         let collector = &self.components.callers.ack_collector;
         if !request.route_revisions.is_empty() {
             return Ok(collector.local_counts(&services, &request.route_revisions));
         }
 
-        collector.confirmed(&services, request.when_confirmed).await;
+        collector
+            .wait_for_local_acks(&services, request.when_confirmed)
+            .await;
         Ok(collector.local_acks(&services).await)
     }
 
@@ -226,8 +228,8 @@ impl Peer for PeerService {
         client.require_replica(ReplicaId(request.from_replica))?;
         self.check_cluster(request.cluster_id)?;
 
-        let renewed = lease_keys(&request.renewed)?;
-        let broken = lease_keys(&request.broken)?;
+        let renewed = parse_lease_keys(&request.renewed)?;
+        let broken = parse_lease_keys(&request.broken)?;
 
         let lessor = &self.components.instances.lessor;
         let via = ReplicaId(request.from_replica);
@@ -266,7 +268,13 @@ impl Peer for PeerService {
             is_stopping: components.cluster.stop.is_cancelled(),
             leader_if_current: components.cluster.raft.leader_if_current().map(u64::from),
             cluster_version: SUPPORTED,
-            outcome_hashes: components.cluster.raft.registry().outcome_hashes().into(),
+            outcome_hashes: components
+                .cluster
+                .raft
+                .registry()
+                .outcome_hashes()
+                .map(|entry| (entry.index, entry.hash))
+                .into(),
             ..components.callers.poller.handle_heartbeat(&request)
         }))
     }
@@ -331,7 +339,7 @@ impl Peer for PeerService {
     }
 }
 
-fn service_names(names: &[String]) -> Result<Vec<ServiceName>, Status> {
+fn parse_service_names(names: &[String]) -> Result<Vec<ServiceName>, Status> {
     if names.len() > SERVICES_PER_PAGE_MAX as usize {
         let rule = format!("must be at most {SERVICES_PER_PAGE_MAX}");
         return Err(from_invalid(Invalid::new("services", names.len(), rule)));
@@ -340,7 +348,7 @@ fn service_names(names: &[String]) -> Result<Vec<ServiceName>, Status> {
     services.collect::<Result<_, _>>().map_err(from_invalid)
 }
 
-fn lease_keys(leases: &[trimtab_proto::v1::LeaseRef]) -> Result<Vec<LeaseKey>, Status> {
-    let keys = leases.iter().map(convert::lease_key);
+fn parse_lease_keys(leases: &[trimtab_proto::v1::LeaseRef]) -> Result<Vec<LeaseKey>, Status> {
+    let keys = leases.iter().map(convert::parse_lease_key);
     keys.collect::<Result<_, _>>().map_err(from_invalid)
 }

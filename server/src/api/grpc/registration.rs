@@ -45,7 +45,7 @@ impl RegistrationService {
         Ok(self.components.cluster.raft.check_capacity(changes)?)
     }
 
-    fn command(
+    fn build_command(
         &self,
         client: &ClientConnection,
         mut request: RegisterRequest,
@@ -65,7 +65,7 @@ impl RegistrationService {
         } else {
             None
         };
-        convert::register(request, tls_identity, wall_clock::now()).map_err(from_invalid)
+        convert::parse_register(request, tls_identity, wall_clock::now()).map_err(from_invalid)
     }
 
     fn reregistration(&self) -> Reregistration {
@@ -77,7 +77,7 @@ impl RegistrationService {
         }
     }
 
-    fn response(&self, grant: &Grant) -> RegisterResponse {
+    fn build_response(&self, grant: &Grant) -> RegisterResponse {
         let ttl = Duration::from_millis(grant.ttl.as_millis());
         RegisterResponse {
             revision: grant.revision.0,
@@ -90,7 +90,7 @@ impl RegistrationService {
 }
 
 /// Counts the instances in an RPC, failing if there are none or too many.
-fn count(requests: &[RegisterRequest]) -> Result<usize, Status> {
+fn count_instances(requests: &[RegisterRequest]) -> Result<usize, Status> {
     let count = requests
         .iter()
         .map(|request| 1 + request.others.len())
@@ -103,7 +103,7 @@ fn count(requests: &[RegisterRequest]) -> Result<usize, Status> {
     }
 }
 
-fn rejected(status: Status) -> BatchResult {
+fn rejection_result(status: Status) -> BatchResult {
     BatchResult::Rejected(RegisterError {
         code: status.code() as u32,
         message: status.message().to_owned(),
@@ -120,12 +120,12 @@ impl Registration for RegistrationService {
     ) -> Result<Response<RegisterResponse>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let request = request.into_inner();
-        self.check_capacity(count(std::slice::from_ref(&request))?)?;
+        self.check_capacity(count_instances(std::slice::from_ref(&request))?)?;
 
-        let command = self.command(&client, request)?;
+        let command = self.build_command(&client, request)?;
         let writer = self.components.writer(&client);
         let grant = writer.register(command, self.reregistration()).await?;
-        Ok(Response::new(self.response(&grant)))
+        Ok(Response::new(self.build_response(&grant)))
     }
 
     async fn register_batch(
@@ -134,7 +134,7 @@ impl Registration for RegistrationService {
     ) -> Result<Response<RegisterBatchResponse>, Status> {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let requests = request.into_inner().requests;
-        self.check_capacity(count(&requests)?)?;
+        self.check_capacity(count_instances(&requests)?)?;
 
         for request in &requests {
             self.components
@@ -151,7 +151,7 @@ impl Registration for RegistrationService {
         for request in requests {
             // Yield periodically so that a large batch doesn't starve Raft and other tasks.
             consume_budget().await;
-            commands.push(self.command(&client, request));
+            commands.push(self.build_command(&client, request));
         }
 
         let writer = self.components.writer(&client);
@@ -162,8 +162,8 @@ impl Registration for RegistrationService {
         let mut results = Vec::with_capacity(grants.len());
         for grant in grants {
             let result = match grant {
-                Ok(grant) => BatchResult::Registered(self.response(&grant)),
-                Err(status) => rejected(status),
+                Ok(grant) => BatchResult::Registered(self.build_response(&grant)),
+                Err(status) => rejection_result(status),
             };
             results.push(RegisterBatchResult {
                 result: Some(result),
@@ -183,7 +183,7 @@ impl Registration for RegistrationService {
         let requests = request.into_inner();
         let session = Session::new(self.components.clone(), client, permit, requests);
         let responses = stream::unfold(session, |mut session| async move {
-            let next = session.next().await?;
+            let next = session.next_response().await?;
             Some((next, session))
         });
         Ok(Response::new(Box::pin(responses)))
@@ -199,7 +199,8 @@ impl Registration for RegistrationService {
             .cluster
             .require_registry(&client, request.cluster_id)?;
 
-        let command = convert::set_status(request, wall_clock::now()).map_err(from_invalid)?;
+        let command =
+            convert::parse_set_status(request, wall_clock::now()).map_err(from_invalid)?;
         let Revision(revision) = self.components.writer(&client).set_status(command).await?;
         Ok(Response::new(SetStatusResponse { revision }))
     }
@@ -221,7 +222,7 @@ impl Registration for RegistrationService {
         let Some(lease) = lease else {
             return Err(from_invalid(Invalid::new("lease", "", "must be set")));
         };
-        let lease = convert::lease_key(&lease).map_err(from_invalid)?;
+        let lease = convert::parse_lease_key(&lease).map_err(from_invalid)?;
 
         let writer = self.components.writer(&client);
         let Revision(revision) = writer.deregister(lease, exit_code).await?;

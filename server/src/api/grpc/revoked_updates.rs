@@ -26,7 +26,7 @@ impl RevokedUpdates {
     }
 
     /// Returns the full revocation list if it has changed since the last call.
-    pub(crate) fn next(&mut self) -> Option<RevokedIdentities> {
+    pub(crate) fn take_update(&mut self) -> Option<RevokedIdentities> {
         let revoked = self.0.as_mut()?;
         if !revoked.has_changed().unwrap_or(false) {
             return None;

@@ -108,7 +108,8 @@ impl Routing for RoutingService {
         let can_deploy = client.is_privileged()
             || client.deployer_source.is_some()
             || client.subject == Subject::Plaintext;
-        // Without TLS, only the request itself distinguishes an instance from an operator.
+        // Operators get priority over instances. Without TLS, every client may deploy, so the two
+        // can only be told apart by the request's `low_priority` flag.
         let priority = if !can_deploy || request.get_ref().low_priority {
             Priority::Normal
         } else {

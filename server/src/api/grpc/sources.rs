@@ -36,7 +36,7 @@ impl Sources for SourcesService {
         let client = ClientConnection::from_extensions(request.extensions())?;
         let session = Session::new(self.components.clone(), client, request.into_inner());
         let responses = stream::try_unfold(session, |mut session| async move {
-            let response = session.next().await?;
+            let response = session.next_response().await?;
             Ok(response.map(|response| (response, session)))
         });
         Ok(Response::new(Box::pin(responses)))

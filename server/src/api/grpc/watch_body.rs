@@ -15,7 +15,7 @@ use tonic::{Status, Streaming};
 use trimtab_proto::v1::{GoingAway, WatchRequest, WatchResponse, watch_response};
 
 use crate::api::Components;
-use crate::api::grpc::encoded_messages::{trailers, watch_requests};
+use crate::api::grpc::encoded_messages::{decode_watch_requests, trailers};
 use crate::api::grpc::revoked_updates::RevokedUpdates;
 use crate::api::grpc::watch_protocol::{ReplicaInfo, Update, WatchStream};
 use crate::auth::client_connection::ClientConnection;
@@ -44,6 +44,7 @@ pub(super) struct Session {
     stream: WatchStream,
     /// Charges the stream's subscriptions to the client's quota.
     permit: Permit,
+    /// Held so that the stream wakes when the replica becomes isolated or starts shutting down.
     _server_state: Subscription,
     /// Completes when the server wants to close this connection.
     client_shutdown: Pin<Box<WaitForCancellationFutureOwned>>,
@@ -53,7 +54,7 @@ pub(super) struct Session {
     /// The last `possibly_stale` value sent to the caller.
     sent_stale: bool,
     /// Whether the last poll sent a response without reading any requests.
-    has_sent: bool,
+    took_fast_path: bool,
     /// The status to send in the trailers, set once the stream starts closing.
     final_status: Option<Result<(), Status>>,
     is_finished: bool,
@@ -97,8 +98,8 @@ impl Session {
             revoked: RevokedUpdates::new(&components),
             sent_stale: components.callers.server_state.is_isolated(),
             components,
-            has_sent: false,
-            requests: watch_requests(body, REQUEST_BYTES_MAX),
+            took_fast_path: false,
+            requests: decode_watch_requests(body, REQUEST_BYTES_MAX),
             responses: VecDeque::new(),
             final_status: None,
             is_finished: false,
@@ -162,7 +163,7 @@ impl Session {
     /// Polls for the next encoded response.
     fn poll_response(&mut self, context: &mut Context<'_>) -> Poll<Bytes> {
         if self.stream.has_sent_welcome()
-            && let Some(revoked) = self.revoked.next()
+            && let Some(revoked) = self.revoked.take_update()
         {
             let revoked = watch_response::Kind::Revoked(revoked);
             self.responses.push_back(Update::owned(revoked));
@@ -211,10 +212,10 @@ impl HttpBody for Session {
         // requests, which takes the connection lock. Skip this fast path on the following poll so
         // that a steady flow of updates can't starve requests.
         if this.final_status.is_none() {
-            if this.has_sent {
-                this.has_sent = false;
+            if this.took_fast_path {
+                this.took_fast_path = false;
             } else if let Poll::Ready(bytes) = this.poll_response(context) {
-                this.has_sent = true;
+                this.took_fast_path = true;
                 return Poll::Ready(Some(Ok(Frame::data(bytes))));
             }
         }

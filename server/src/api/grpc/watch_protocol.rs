@@ -1,8 +1,10 @@
 //! The server-side state machine for a watch stream.
 //!
 //! A caller sends `Hello`, subscribes to services, and then sends acks and load reports. The server
-//! responds with a view or delta whenever a subscribed service changes. This module performs no I/O
-//! and takes time as an input, so the simulation can drive it.
+//! responds with a view or delta whenever a subscribed service changes.
+//!
+//! This module performs no I/O, so the simulation can drive it. The current time is passed in as
+//! `now`, a `Duration` since the replica started.
 
 use std::collections::HashMap;
 use std::mem;
@@ -72,6 +74,7 @@ pub struct WatchStream {
     reports: Arc<Reports>,
     notifier: Arc<Notifier>,
     services: HashMap<ServiceName, WatchedService>,
+    /// The caller's entry in `callers`, or `None` until it sends `Hello`.
     connection: Option<ConnectionId>,
     report_limit: ReportLimit,
     /// The release that this stream's reported traffic originates from.
@@ -212,7 +215,7 @@ impl WatchStream {
                 }
             }
             Some(watch_request::Kind::LoadReports(reports)) => {
-                self.report(now, connection, &reports)?;
+                self.record_load_report(now, connection, &reports)?;
             }
             Some(watch_request::Kind::Hello(_)) => {
                 return Err(from_invalid(Invalid::new(
@@ -312,7 +315,7 @@ impl WatchStream {
     }
 
     /// Records a load report. If any entry is invalid, nothing is recorded.
-    fn report(
+    fn record_load_report(
         &mut self,
         now: Duration,
         connection: ConnectionId,
@@ -320,7 +323,7 @@ impl WatchStream {
     ) -> Result<(), Status> {
         // Drop reports over the rate limit to bound per-stream work, but keep the stream open so
         // that the caller still receives views.
-        if !self.report_limit.allows(now) {
+        if !self.report_limit.try_acquire(now) {
             return Ok(());
         }
         if reports.loads.len() > LOADS_PER_REPORT_MAX {
@@ -340,7 +343,7 @@ impl WatchStream {
         }
 
         let identity = self.client.identity().map(Identity::as_str);
-        self.reports.count_dependencies(
+        self.reports.record_dependencies(
             now,
             &self.source,
             validated
@@ -348,7 +351,7 @@ impl WatchStream {
                 .iter()
                 .map(|(subject, requests)| (subject, requests)),
         );
-        self.reports.report(now, identity, validated.loads);
+        self.reports.record_report(now, identity, validated.loads);
         self.callers.set_in_flight(connection, validated.in_flight);
         Ok(())
     }
@@ -434,9 +437,10 @@ impl WatchedService {
         let published = self.subscription.latest();
         let revision = published.revision();
 
-        // A caller that is ahead usually came from a more up-to-date replica, so wait to catch up.
-        // But if this replica is current, the cluster never committed the caller's revision, and
-        // its view must be replaced.
+        // A caller with a newer revision usually came from a more up-to-date replica, so send
+        // nothing until this replica catches up. The exception is when this replica is already
+        // current: the cluster can't have committed the caller's revision, so the caller's view
+        // must be replaced.
         if !is_current
             && let Some(known_view) = &self.known_view
             && known_view.known_revision > revision

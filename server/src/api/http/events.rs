@@ -102,11 +102,11 @@ pub(crate) async fn get(
 
     // Fail until this replica has caught up, so that the client tries another.
     feeds.components.cluster.require_caught_up()?;
-    let leaving = ClientConnection::from_extensions(&extensions)?
+    let client_shutdown = ClientConnection::from_extensions(&extensions)?
         .shutdown
         .clone();
     let stop = feeds.components.cluster.stop.clone();
-    let ended = async move { leaving.run_until_cancelled(stop.cancelled()).await };
+    let ended = async move { client_shutdown.run_until_cancelled(stop.cancelled()).await };
 
     let heartbeats = stream::repeat(()).then(async |()| {
         sleep(HEARTBEAT_INTERVAL).await;
@@ -161,7 +161,7 @@ impl Feeds {
             let changes = self.components.monitor.timeline.changes();
             // Report panics as `problem` events. If this task died instead, viewers would keep
             // showing a stale status with no warning.
-            let event = AssertUnwindSafe(self.status(&topic))
+            let event = AssertUnwindSafe(self.status_event(&topic))
                 .catch_unwind()
                 .await
                 .unwrap_or_else(|panic| Err(Status::internal(panic_message(panic.as_ref()))));
@@ -194,7 +194,7 @@ impl Feeds {
         Some(PERIOD_MIN.max(for_topics).max(for_viewers))
     }
 
-    async fn status(&self, topic: &Topic) -> Result<Bytes, Status> {
+    async fn status_event(&self, topic: &Topic) -> Result<Bytes, Status> {
         let components = &self.components;
         Ok(match topic {
             Topic::Overview(selection) => encode(

@@ -63,7 +63,7 @@ struct Segments {
     instance: String,
 }
 
-async fn segments(parts: &mut Parts) -> Result<Segments, HttpError> {
+async fn extract_segments(parts: &mut Parts) -> Result<Segments, HttpError> {
     let path = Path::from_request_parts(parts, &()).await;
     let Path(segments) = path.map_err(|error| HttpError::invalid(error.body_text()))?;
     Ok(segments)
@@ -73,7 +73,7 @@ impl<S: Sync> FromRequestParts<S> for Service {
     type Rejection = HttpError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Service, HttpError> {
-        let name = segments(parts).await?.service;
+        let name = extract_segments(parts).await?.service;
         Ok(Service(ServiceName::parse(&name).map_err(from_invalid)?))
     }
 }
@@ -82,7 +82,7 @@ impl<S: Sync> FromRequestParts<S> for Instance {
     type Rejection = HttpError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Instance, HttpError> {
-        Ok(Instance(segments(parts).await?.instance))
+        Ok(Instance(extract_segments(parts).await?.instance))
     }
 }
 
@@ -122,7 +122,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
         let bytes = Bytes::from_request(Request::from_parts(parts, body), &())
             .await
             .map_err(|error| HttpError::invalid(error.body_text()))?;
-        let mut fields = object(&bytes)?;
+        let mut fields = parse_json_object(&bytes)?;
         let options = OPTIONS.iter().filter_map(|name| fields.remove_entry(*name));
         let options: Options = deserialize_fields(options.collect())?;
 
@@ -159,7 +159,7 @@ fn require_json(parts: &Parts) -> Result<(), HttpError> {
 
 /// Parses a JSON object. An empty body is rejected because it usually means that an earlier command
 /// in a script failed.
-fn object(bytes: &[u8]) -> Result<Map<String, Value>, HttpError> {
+fn parse_json_object(bytes: &[u8]) -> Result<Map<String, Value>, HttpError> {
     let fields = serde_json::from_slice(bytes).map_err(|error| {
         HttpError::invalid(format!(
             "request body must be a JSON object (use {{}} for no options): {error}"

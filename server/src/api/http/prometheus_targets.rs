@@ -40,7 +40,7 @@ pub(crate) async fn get(
     State(components): State<Components>,
     Query(query): Query<TargetsQuery>,
 ) -> Result<Response, HttpError> {
-    let only = query
+    let service_filter = query
         .service
         .as_deref()
         .map(ServiceName::parse)
@@ -55,7 +55,7 @@ pub(crate) async fn get(
     }
 
     let respond = move |registry: &Registry| {
-        let services = match &only {
+        let services = match &service_filter {
             Some(name) => registry.service(name).into_iter().collect(),
             None => registry.services().collect(),
         };

@@ -273,13 +273,13 @@ pub(crate) async fn acks(
     {
         let next = timeout_at(deadline, responses.next()).await;
         acks = next
-            .map_err(|_| incomplete(&acks, revision))?
+            .map_err(|_| ack_timeout_error(&acks, revision))?
             .unwrap_or_else(ended)?;
     }
     Ok(Json(acks))
 }
 
-fn incomplete(acks: &AcksResponse, revision: u64) -> Status {
+fn ack_timeout_error(acks: &AcksResponse, revision: u64) -> Status {
     let counts = format!(
         "timed out: {} of {} callers confirmed revision {revision}",
         acks.confirmed, acks.callers

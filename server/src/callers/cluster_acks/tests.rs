@@ -43,8 +43,8 @@ fn moved_caller_counts_once_with_its_newest_ack() {
     let acks = cluster.acks(&[catalog()], 9);
     assert_eq!((acks.callers, acks.confirmed()), (2, 1));
     assert_eq!(acks.laggards, vec![ack("w2", ReplicaId(2), 4)]);
-    assert!(!acks.complete());
-    assert!(cluster.acks(&[catalog()], 4).complete());
+    assert!(!acks.is_complete());
+    assert!(cluster.acks(&[catalog()], 4).is_complete());
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn waits_for_callers_on_a_newly_added_replica() {
     let acks = cluster.acks(&[catalog()], 9);
     assert!(acks.reasons_to_wait[0].contains("replica 3 was just added"));
     cluster.add_response(ReplicaId(3), AcksResponse::default());
-    assert!(cluster.acks(&[catalog()], 9).complete());
+    assert!(cluster.acks(&[catalog()], 9).is_complete());
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn unresponsive_replica_blocks_at_first_then_only_warns() {
         let mut cluster = ClusterAcks::default();
         cluster.add_outage(outage(ReplicaId(3), age));
         let acks = cluster.acks(&[catalog()], 9);
-        assert_eq!(acks.complete(), is_complete);
+        assert_eq!(acks.is_complete(), is_complete);
         let reported: Vec<String> = acks
             .warnings()
             .chain(acks.reasons_to_wait.clone())
@@ -127,7 +127,7 @@ fn outage_seen_only_by_a_peer_does_not_block() {
         ..AcksResponse::default()
     };
     cluster.add_response(ReplicaId(2), response);
-    assert!(!cluster.acks(&[catalog()], 9).complete());
+    assert!(!cluster.acks(&[catalog()], 9).is_complete());
     cluster.add_response(ReplicaId(3), AcksResponse::default());
-    assert!(cluster.acks(&[catalog()], 9).complete());
+    assert!(cluster.acks(&[catalog()], 9).is_complete());
 }

@@ -10,6 +10,7 @@ use crate::callers::connected::ConnectionId;
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct CallerCount {
     pub callers: usize,
+    /// How many callers have acknowledged the requested revision.
     pub confirmed: usize,
     /// How many callers are rejecting updates.
     pub rejecting: usize,

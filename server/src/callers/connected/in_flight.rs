@@ -1,4 +1,6 @@
 //! Tracks the in-flight requests that callers report.
+//!
+//! Times such as `now` are measured from replica startup.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -25,7 +27,7 @@ impl ConnectedCallers {
     /// stream already does.
     pub fn connect_reporter(&self, caller_id: String, name: String) -> ConnectionId {
         let mut table = self.lock();
-        let connection = table.next_connection();
+        let connection = table.allocate_connection_id();
         let reporter = Caller::new(caller_id, NO_SECRET, name, CallerKind::client());
         table.reporters.insert(connection, reporter);
         connection

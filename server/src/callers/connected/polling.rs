@@ -102,7 +102,7 @@ impl ConnectedCallers {
 
         acks.sort_unstable_by_key(|ack| (ack.nack_message.is_empty(), ack.revision));
         for unnamed in acks.iter_mut().skip(NAMED_MAX) {
-            unnamed.secret = process_key(&unnamed.caller_id, 0);
+            unnamed.secret = process_key(&unnamed.caller_id, super::NO_SECRET);
             unnamed.caller_id.clear();
             unnamed.name.clear();
             unnamed.host.clear();

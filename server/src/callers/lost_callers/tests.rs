@@ -46,7 +46,7 @@ fn after(result: PollResult) -> LostCallers {
     let mut lost = LostCallers::new(ReplicaId(1));
     poll(&mut lost, 9, running(1, 1, 1), running(2, 2, 2));
     assert!(
-        acks(&lost, 9, counts(0, 0)).complete(),
+        acks(&lost, 9, counts(0, 0)).is_complete(),
         "no callers lost yet"
     );
     poll(&mut lost, 10, running(1, 1, 1), result);
@@ -73,7 +73,7 @@ fn acks(lost: &LostCallers, now: u64, connected: CallerCounts) -> Acks {
 
 /// Returns the first second, from `now`, at which the wait ends if `connected` doesn't change.
 fn complete_at(lost: &LostCallers, now: u64, connected: CallerCounts) -> Option<u64> {
-    (now..now + 1_000).find(|now| acks(lost, *now, connected.clone()).complete())
+    (now..now + 1_000).find(|now| acks(lost, *now, connected.clone()).is_complete())
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn waits_for_xds_callers_to_leave_a_hung_replica() {
     for now in 11..=360 {
         poll(&mut lost, now, running(1, 3, 1), PollResult::Unresponsive);
         let acks = acks(&lost, now, counts(3, 1));
-        assert_eq!((acks.complete(), acks.absent), (false, 2), "at {now} s");
+        assert_eq!((acks.is_complete(), acks.absent), (false, 2), "at {now} s");
         assert!(acks.reasons_to_wait[0].ends_with("kill replica 2 to make them reconnect"));
     }
     assert_eq!(complete_at(&lost, 360, counts(3, 1)), Some(430));
@@ -149,7 +149,7 @@ fn teardown_does_not_mistake_new_xds_callers_for_lost_ones() {
     for (result, end) in [(PollResult::Stopped, 160), (PollResult::Unresponsive, 430)] {
         let lost = after(result);
         let is_complete =
-            |now| acks_by(ReconnectCheck::ByTime, &lost, now, counts(3, 3)).complete();
+            |now| acks_by(ReconnectCheck::ByTime, &lost, now, counts(3, 3)).is_complete();
         assert_eq!((is_complete(end - 1), is_complete(end)), (false, true));
     }
 }

@@ -1,4 +1,5 @@
-//! Tracks recent events that redistribute traffic: route changes and instance failures.
+//! Tracks recent events that redistribute traffic: route changes and instance failures. Times are
+//! measured from replica startup.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -9,22 +10,24 @@ use trimtab_registry::name::ServiceName;
 
 use crate::callers::reports::report_limit::REPORT_INTERVAL;
 
-/// How long after a route change the load window can still contain earlier requests.
+/// How long after a route change the load window can still contain requests that used the old
+/// route.
 const SETTLE_TIME: Duration = LOAD_WINDOW.saturating_add(REPORT_INTERVAL);
 
 /// How long to remember a capacity loss.
-const LOSS_RETENTION: Duration = Duration::from_secs(600);
+const CAPACITY_LOSS_RETENTION: Duration = Duration::from_secs(600);
 
+/// Each service's recent route changes and capacity losses.
 #[derive(Debug, Default)]
 pub struct Disruptions(Mutex<Events>);
 
 #[derive(Debug, Default)]
 struct Events {
     /// Route changes within the last [`SETTLE_TIME`], oldest first.
-    rerouted: VecDeque<(Duration, ServiceName)>,
+    route_changes: VecDeque<(Duration, ServiceName)>,
     /// Services in which an active group has no ready instances.
-    unserved: HashSet<ServiceName>,
-    losses: HashMap<ServiceName, CapacityLoss>,
+    unserved_services: HashSet<ServiceName>,
+    capacity_losses: HashMap<ServiceName, CapacityLoss>,
 }
 
 /// Instance failures in a service with a single active group.
@@ -33,63 +36,78 @@ pub struct CapacityLoss {
     /// When the most recently failed instance stopped sending keepalives.
     pub at: Duration,
     /// The group's capacity before the failures.
-    pub capacity: u64,
+    pub prior_capacity: u64,
 }
 
 impl Disruptions {
     /// Records a route change.
-    pub fn rerouted(&self, now: Duration, service: &ServiceName) {
+    pub fn record_route_change(&self, now: Duration, service: &ServiceName) {
         let mut events = self.0.lock();
-        // Any recorded capacity loss refers to the previously active group.
-        events.losses.remove(service);
+        // A capacity loss applies to the group that was active at the time. The new route may use a
+        // different group, so discard it.
+        events.capacity_losses.remove(service);
 
-        while let Some((at, _)) = events.rerouted.front()
+        while let Some((at, _)) = events.route_changes.front()
             && now.saturating_sub(*at) >= SETTLE_TIME
         {
-            events.rerouted.pop_front();
+            events.route_changes.pop_front();
         }
-        events.rerouted.push_back((now, service.clone()));
+        events.route_changes.push_back((now, service.clone()));
     }
 
-    /// Records whether every active group has a ready instance.
-    ///
-    /// Recovery moves traffic between groups, so it's treated as a route change.
-    pub fn served(&self, now: Duration, service: &ServiceName, is_served: bool) {
+    /// Sets whether the service is fully served, meaning that every active group has a ready
+    /// instance. When a group regains a ready instance, traffic moves back to it, so this is
+    /// recorded as a route change.
+    pub fn set_served(&self, now: Duration, service: &ServiceName, is_served: bool) {
         if !is_served {
-            self.0.lock().unserved.insert(service.clone());
+            self.0.lock().unserved_services.insert(service.clone());
             return;
         }
 
-        let was_unserved = self.0.lock().unserved.remove(service);
+        let was_unserved = self.0.lock().unserved_services.remove(service);
         if was_unserved {
-            self.rerouted(now, service);
+            self.record_route_change(now, service);
         }
     }
 
-    /// Records that instances in the only active group stopped sending keepalives. `capacity` is
-    /// the group's capacity beforehand.
-    pub fn lost(&self, now: Duration, service: &ServiceName, capacity: u64) {
-        let losses = &mut self.0.lock().losses;
-        losses.retain(|_, loss| now.saturating_sub(loss.at) < LOSS_RETENTION);
+    /// Records that instances in the only active group stopped sending keepalives.
+    ///
+    /// `prior_capacity` is the group's capacity before they stopped. Successive failures keep the
+    /// highest value, so that they add up to a single loss.
+    pub fn record_capacity_loss(&self, now: Duration, service: &ServiceName, prior_capacity: u64) {
+        let capacity_losses = &mut self.0.lock().capacity_losses;
+        capacity_losses.retain(|_, loss| now.saturating_sub(loss.at) < CAPACITY_LOSS_RETENTION);
 
-        let before = losses.get(service).map_or(0, |loss| loss.capacity);
-        let capacity = capacity.max(before);
-        losses.insert(service.clone(), CapacityLoss { at: now, capacity });
+        let recorded_capacity = capacity_losses
+            .get(service)
+            .map_or(0, |loss| loss.prior_capacity);
+        let prior_capacity = prior_capacity.max(recorded_capacity);
+        capacity_losses.insert(
+            service.clone(),
+            CapacityLoss {
+                at: now,
+                prior_capacity,
+            },
+        );
     }
 
     /// Returns the service's latest capacity loss, if it occurred in the last 10 minutes.
-    pub fn loss(&self, now: Duration, service: &ServiceName) -> Option<CapacityLoss> {
-        let loss = self.0.lock().losses.get(service).copied();
-        loss.filter(|loss| now.saturating_sub(loss.at) < LOSS_RETENTION)
+    pub fn recent_capacity_loss(
+        &self,
+        now: Duration,
+        service: &ServiceName,
+    ) -> Option<CapacityLoss> {
+        let loss = self.0.lock().capacity_losses.get(service).copied();
+        loss.filter(|loss| now.saturating_sub(loss.at) < CAPACITY_LOSS_RETENTION)
     }
 
     /// Returns how long until the load window only contains requests made after the last route
     /// change.
-    pub fn settles_within(&self, now: Duration, service: &ServiceName) -> Duration {
+    pub fn time_until_settled(&self, now: Duration, service: &ServiceName) -> Duration {
         let events = self.0.lock();
-        let mut newest_first = events.rerouted.iter().rev();
-        let last = newest_first.find(|(_, rerouted)| rerouted == service);
-        last.map_or(Duration::ZERO, |(at, _)| {
+        let mut newest_first = events.route_changes.iter().rev();
+        let last_change = newest_first.find(|(_, name)| name == service);
+        last_change.map_or(Duration::ZERO, |(at, _)| {
             SETTLE_TIME.saturating_sub(now.saturating_sub(*at))
         })
     }
@@ -110,34 +128,36 @@ mod tests {
     #[test]
     fn settle_time_restarts_when_an_active_group_recovers() {
         let disruptions = Disruptions::default();
-        disruptions.served(at(5), &catalog(), true);
-        disruptions.served(at(6), &catalog(), false);
-        assert_eq!(disruptions.settles_within(at(6), &catalog()), at(0));
-        disruptions.served(at(30), &catalog(), true);
-        assert_eq!(disruptions.settles_within(at(31), &catalog()), at(10));
+        disruptions.set_served(at(5), &catalog(), true);
+        disruptions.set_served(at(6), &catalog(), false);
+        assert_eq!(disruptions.time_until_settled(at(6), &catalog()), at(0));
+        disruptions.set_served(at(30), &catalog(), true);
+        assert_eq!(disruptions.time_until_settled(at(31), &catalog()), at(10));
     }
 
     #[test]
     fn loss_is_measured_by_the_capacity_before_the_first_instance_left() {
         let disruptions = Disruptions::default();
-        disruptions.lost(at(5), &catalog(), 1_000);
-        disruptions.lost(at(15), &catalog(), 700);
-        let loss = disruptions.loss(at(20), &catalog()).expect("remembered");
-        assert_eq!((loss.at, loss.capacity), (at(15), 1_000));
-        assert_eq!(disruptions.loss(at(615), &catalog()), None);
-        disruptions.lost(at(700), &catalog(), 1_000);
-        disruptions.rerouted(at(701), &catalog());
-        assert_eq!(disruptions.loss(at(702), &catalog()), None);
+        disruptions.record_capacity_loss(at(5), &catalog(), 1_000);
+        disruptions.record_capacity_loss(at(15), &catalog(), 700);
+        let loss = disruptions
+            .recent_capacity_loss(at(20), &catalog())
+            .expect("remembered");
+        assert_eq!((loss.at, loss.prior_capacity), (at(15), 1_000));
+        assert_eq!(disruptions.recent_capacity_loss(at(615), &catalog()), None);
+        disruptions.record_capacity_loss(at(700), &catalog(), 1_000);
+        disruptions.record_route_change(at(701), &catalog());
+        assert_eq!(disruptions.recent_capacity_loss(at(702), &catalog()), None);
     }
 
     #[test]
     fn window_settles_eleven_seconds_after_a_route_change() {
         let disruptions = Disruptions::default();
-        assert_eq!(disruptions.settles_within(at(5), &catalog()), at(0));
-        disruptions.rerouted(at(5), &catalog());
-        disruptions.rerouted(at(10), &catalog());
-        assert_eq!(disruptions.settles_within(at(10), &catalog()), at(11));
-        assert_eq!(disruptions.settles_within(at(20), &catalog()), at(1));
-        assert_eq!(disruptions.settles_within(at(21), &catalog()), at(0));
+        assert_eq!(disruptions.time_until_settled(at(5), &catalog()), at(0));
+        disruptions.record_route_change(at(5), &catalog());
+        disruptions.record_route_change(at(10), &catalog());
+        assert_eq!(disruptions.time_until_settled(at(10), &catalog()), at(11));
+        assert_eq!(disruptions.time_until_settled(at(20), &catalog()), at(1));
+        assert_eq!(disruptions.time_until_settled(at(21), &catalog()), at(0));
     }
 }

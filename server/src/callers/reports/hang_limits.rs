@@ -6,6 +6,8 @@
 //! Envoy reports a pending request at each threshold in `LIMITS_SECONDS`, possibly to a different
 //! replica each time. To count it exactly once, replicas must agree on the limit, so they exchange
 //! the limits they've learned and all use the highest.
+//!
+//! Times such as `now` are measured from replica startup.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -23,15 +25,15 @@ const NO_LIMIT: u64 = u64::MAX;
 const HEADROOM_FACTOR: u32 = 4;
 
 /// Requests canceled sooner than this never count as hung.
-const CANCELED_MIN: Duration = Duration::from_millis(100);
+const CANCELED_WAIT_MIN: Duration = Duration::from_millis(100);
 
 /// The assumed maximum latency for a service that uses long polling or hasn't responded yet.
-const LONG_POLL: Duration = Duration::from_secs(30);
+const LONG_POLL_LATENCY: Duration = Duration::from_secs(30);
 
 /// A pending request may be a long poll if its group responded to another request this recently.
 const RECENT_RESPONSE_WINDOW: Duration = Duration::from_secs(2);
 
-/// Responses needed before concluding that a group doesn't use long polling.
+/// Number of responses needed before concluding that a group doesn't use long polling.
 const RESPONSES_MIN: u64 = 100;
 
 /// Latencies are retained for between one and two periods.
@@ -48,20 +50,21 @@ pub struct HangLimits {
 
 /// One service's recent latencies, by group.
 #[derive(Debug, Default)]
-pub(crate) struct ServiceLatencies(HashMap<GroupName, Group>);
+pub(crate) struct ServiceLatencies(HashMap<GroupName, GroupLatencies>);
 
 #[derive(Debug, Default)]
-struct Group {
+struct GroupLatencies {
     /// Latencies from the current period.
     current: Latencies,
     /// Latencies from the current and previous periods.
     recent: Latencies,
     last_response_at: Duration,
+    /// When the group last had a request pending while it was responding to others.
     long_poll_at: Option<Duration>,
 }
 
 impl HangLimits {
-    pub(crate) fn waits(&mut self, service: &ServiceName) -> &mut ServiceLatencies {
+    pub(crate) fn latencies_mut(&mut self, service: &ServiceName) -> &mut ServiceLatencies {
         self.services.entry(service.clone()).or_default()
     }
 
@@ -69,19 +72,22 @@ impl HangLimits {
     pub(crate) fn limit(&self, service: &ServiceName) -> Duration {
         let learned = self.services.get(service).and_then(ServiceLatencies::limit);
         let highest = learned.max(self.peer_limits.get(service.as_str()).copied());
-        Duration::from_secs(highest.unwrap_or_else(|| limit_above(LONG_POLL)))
+        Duration::from_secs(highest.unwrap_or_else(|| limit_above(LONG_POLL_LATENCY)))
     }
 
     /// Returns this replica's learned limits, in seconds, to share with its peers.
-    pub(crate) fn learned(&mut self, now: Duration) -> BTreeMap<String, u64> {
+    pub(crate) fn refresh_learned_limits(&mut self, now: Duration) -> BTreeMap<String, u64> {
         if now >= self.period_start + PERIOD {
             self.period_start = now;
-            self.services.retain(|_, waits| waits.end_period(now));
+            self.services
+                .retain(|_, service_latencies| service_latencies.rotate_period(now));
         }
 
         let services = self.services.iter();
         services
-            .filter_map(|(service, waits)| Some((service.to_string(), waits.limit()?)))
+            .filter_map(|(service, service_latencies)| {
+                Some((service.to_string(), service_latencies.limit()?))
+            })
             .collect()
     }
 
@@ -100,8 +106,8 @@ impl HangLimits {
 
 /// Returns the lowest reporting threshold, in seconds, that leaves enough headroom above `longest`.
 fn limit_above(longest: Duration) -> u64 {
-    let mut waits = LIMITS_SECONDS.into_iter();
-    waits
+    LIMITS_SECONDS
+        .into_iter()
         .find(|wait| Duration::from_secs(*wait) >= longest * HEADROOM_FACTOR)
         .unwrap_or(NO_LIMIT)
 }
@@ -114,12 +120,12 @@ impl ServiceLatencies {
         latencies: &Latencies,
     ) {
         let group = self.0.entry(group.clone()).or_default();
-        group.current.add(latencies);
-        group.recent.add(latencies);
+        group.current.merge(latencies);
+        group.recent.merge(latencies);
         group.last_response_at = now;
     }
 
-    pub(crate) fn add_waiting(&mut self, now: Duration, group: &GroupName) {
+    pub(crate) fn record_pending_request(&mut self, now: Duration, group: &GroupName) {
         if let Some(group) = self.0.get_mut(group)
             && now < group.last_response_at + RECENT_RESPONSE_WINDOW
         {
@@ -128,7 +134,7 @@ impl ServiceLatencies {
     }
 
     /// Rotates to the next [`PERIOD`]. Returns whether any latencies remain.
-    fn end_period(&mut self, now: Duration) -> bool {
+    fn rotate_period(&mut self, now: Duration) -> bool {
         self.0.retain(|_, group| {
             group.recent = std::mem::take(&mut group.current);
             group.long_poll_at.take_if(|at| *at + PERIOD < now);
@@ -146,7 +152,7 @@ impl ServiceLatencies {
         let limit = if Some(longest) >= highest_bound {
             NO_LIMIT
         } else if self.has_long_polls() {
-            limit_above(LONG_POLL)
+            limit_above(LONG_POLL_LATENCY)
         } else {
             limit_above(longest)
         };
@@ -154,13 +160,13 @@ impl ServiceLatencies {
     }
 
     /// Returns whether a request canceled after `wait` should count as a failure.
-    pub(crate) fn is_unusual(&self, wait: Duration) -> bool {
+    pub(crate) fn is_unusual_wait(&self, wait: Duration) -> bool {
         let quantile = |share| {
             self.baseline()
                 .and_then(|baseline| baseline.recent.quantile(share))
                 .unwrap_or_default()
         };
-        wait >= CANCELED_MIN
+        wait >= CANCELED_WAIT_MIN
             .max(quantile(0.5) * HEADROOM_FACTOR)
             .max(quantile(0.99))
     }
@@ -180,7 +186,7 @@ impl ServiceLatencies {
     }
 
     /// Returns the group with the most responses.
-    fn baseline(&self) -> Option<&Group> {
+    fn baseline(&self) -> Option<&GroupLatencies> {
         self.0.values().max_by_key(|group| group.recent.requests())
     }
 }
@@ -190,42 +196,44 @@ mod tests {
     use super::*;
 
     fn add_responses(
-        waits: &mut ServiceLatencies,
+        service_latencies: &mut ServiceLatencies,
         group: &str,
         requests: u32,
         millis: u64,
     ) -> GroupName {
         let (group, mut latencies) = (GroupName::parse(group).unwrap(), Latencies::default());
-        (0..requests).for_each(|_| latencies.count(Duration::from_millis(millis)));
-        waits.add_responses(Duration::ZERO, &group, &latencies);
+        (0..requests).for_each(|_| latencies.record(Duration::from_millis(millis)));
+        service_latencies.add_responses(Duration::ZERO, &group, &latencies);
         group
     }
 
     #[test]
     fn limit_rises_only_if_every_release_long_polls() {
-        let mut waits = ServiceLatencies::default();
+        let mut service_latencies = ServiceLatencies::default();
         let [v1, v2] = [("v1", 200), ("v2", 900)]
-            .map(|(group, requests)| add_responses(&mut waits, group, requests, 20));
-        waits.add_waiting(Duration::ZERO, &v2);
-        assert_eq!(waits.limit(), Some(5));
-        waits.add_waiting(Duration::ZERO, &v1);
-        assert_eq!(waits.limit(), Some(120));
-        add_responses(&mut waits, "v2", 1, 300_000);
-        assert_eq!(waits.limit(), Some(NO_LIMIT));
+            .map(|(group, requests)| add_responses(&mut service_latencies, group, requests, 20));
+        service_latencies.record_pending_request(Duration::ZERO, &v2);
+        assert_eq!(service_latencies.limit(), Some(5));
+        service_latencies.record_pending_request(Duration::ZERO, &v1);
+        assert_eq!(service_latencies.limit(), Some(120));
+        add_responses(&mut service_latencies, "v2", 1, 300_000);
+        assert_eq!(service_latencies.limit(), Some(NO_LIMIT));
     }
 
     #[test]
     fn replicas_converge_on_the_highest_limit() {
         let service = ServiceName::parse("cart").unwrap();
         let mut replicas: [HangLimits; 3] = Default::default();
-        add_responses(replicas[0].waits(&service), "v1", 100, 20);
-        add_responses(replicas[1].waits(&service), "v1", 100, 2_000);
+        add_responses(replicas[0].latencies_mut(&service), "v1", 100, 20);
+        add_responses(replicas[1].latencies_mut(&service), "v1", 100, 2_000);
         let limits =
             |replicas: &[HangLimits; 3]| replicas.each_ref().map(|own| own.limit(&service));
         let alone = limits(&replicas);
         assert!(alone[0] < alone[1] && alone[1] < alone[2], "{alone:?}");
 
-        let learned = replicas.each_mut().map(|own| own.learned(Duration::ZERO));
+        let learned = replicas
+            .each_mut()
+            .map(|own| own.refresh_learned_limits(Duration::ZERO));
         for replica in &mut replicas {
             replica.set_peer_limits(learned.iter().flatten());
         }
@@ -234,11 +242,12 @@ mod tests {
 
     #[test]
     fn slow_canary_does_not_set_the_limit_for_canceled_requests() {
-        let mut waits = ServiceLatencies::default();
-        add_responses(&mut waits, "v1", 900, 70);
-        add_responses(&mut waits, "v2", 100, 3_000);
+        let mut service_latencies = ServiceLatencies::default();
+        add_responses(&mut service_latencies, "v1", 900, 70);
+        add_responses(&mut service_latencies, "v2", 100, 3_000);
         assert_eq!(
-            [200, 400].map(|millis| waits.is_unusual(Duration::from_millis(millis))),
+            [200, 400]
+                .map(|millis| service_latencies.is_unusual_wait(Duration::from_millis(millis))),
             [false, true]
         );
     }

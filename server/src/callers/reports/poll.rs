@@ -32,7 +32,7 @@ impl Callers {
                 Some(_) => self.reports.totals(now, page, table),
                 None => self.reports.active_groups(now),
             };
-            poll.add(self.cluster.id, Some(local));
+            poll.record(self.cluster.id, Some(local));
 
             let request = LoadRequest {
                 services: page.iter().map(ToString::to_string).collect(),
@@ -48,7 +48,7 @@ impl Callers {
                 self.reports.hang_limits.lock().set_peer_limits(limits);
             }
             for (replica, response) in responses {
-                poll.add(replica, response);
+                poll.record(replica, response);
             }
         }
         poll
@@ -59,14 +59,14 @@ impl Callers {
         let cluster = &self.cluster;
         let mut poll = Poll::default();
         let local = self.reports.all_dependencies(cluster.started.elapsed());
-        poll.add(cluster.id, Some(local));
+        poll.record(cluster.id, Some(local));
 
         let request = LoadRequest {
             all_dependencies: true,
             ..LoadRequest::default()
         };
         for (replica, response) in cluster.peers.query_all(timeout, &request).await {
-            poll.add(replica, response);
+            poll.record(replica, response);
         }
         poll
     }

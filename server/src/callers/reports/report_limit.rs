@@ -1,4 +1,6 @@
 //! Per-stream rate limiting for load reports.
+//!
+//! Times such as `now` are measured from replica startup.
 
 use std::time::Duration;
 
@@ -14,16 +16,16 @@ const REFILL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub struct ReportLimit {
     /// When the full burst allowance will be available again.
-    due: Duration,
+    refilled_at: Duration,
 }
 
 impl ReportLimit {
     /// Returns whether a report is within the limit, and counts it if so.
-    pub fn allows(&mut self, now: Duration) -> bool {
-        let due = self.due.max(now) + REFILL_INTERVAL;
-        let is_allowed = due <= now + REFILL_INTERVAL * BURST_SIZE;
+    pub fn try_acquire(&mut self, now: Duration) -> bool {
+        let refilled_at = self.refilled_at.max(now) + REFILL_INTERVAL;
+        let is_allowed = refilled_at <= now + REFILL_INTERVAL * BURST_SIZE;
         if is_allowed {
-            self.due = due;
+            self.refilled_at = refilled_at;
         }
         is_allowed
     }
@@ -38,7 +40,7 @@ mod tests {
         let mut limit = ReportLimit::default();
         let mut allowed = |seconds| {
             let now = Duration::from_secs(seconds);
-            (0..1_000).filter(|_| limit.allows(now)).count()
+            (0..1_000).filter(|_| limit.try_acquire(now)).count()
         };
         assert_eq!(allowed(5), 20);
         assert_eq!(allowed(5), 0);

@@ -1,4 +1,6 @@
 //! Aggregates this replica's load reports by group, instance and caller identity.
+//!
+//! Times such as `now` are measured from replica startup.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -23,7 +25,7 @@ use crate::callers::reports::drained_groups::DrainedGroups;
 use crate::callers::reports::hang_limits::HangLimits;
 
 /// Per-service limit on tracked instances, and separately on tracked identities.
-const FAILING_MAX: usize = COUNTED_INSTANCES_MAX;
+const TRACKED_ENTRIES_MAX: usize = COUNTED_INSTANCES_MAX;
 
 /// This replica's request totals.
 #[derive(Debug)]
@@ -42,6 +44,7 @@ pub struct Subject {
     pub service: ServiceName,
     /// Whether the requests were routed by group name or rule, rather than by weight.
     pub is_by_name: bool,
+    /// The group that received the requests, or `None` if no instance was available.
     pub called: TargetGroup,
     /// If set, the entry only covers this instance. Its requests are also included in the group's
     /// entry.
@@ -60,7 +63,9 @@ pub struct ReportedLoad {
 #[derive(Debug, Default)]
 struct ServiceTotals {
     methods: Methods,
+    /// Requests that were routed by weight.
     by_weight: Totals,
+    /// Requests that were routed by group name or by rule.
     by_name: Totals,
 }
 
@@ -127,7 +132,7 @@ impl Reports {
     /// Records a load report from the caller with `identity`.
     ///
     /// To keep memory bounded, every subject must already have been checked to exist.
-    pub fn report(
+    pub fn record_report(
         &self,
         now: Duration,
         identity: Option<&str>,
@@ -144,8 +149,8 @@ impl Reports {
             }
         }
 
-        // An identity is only tracked after its first failure, so process entries with failures
-        // first to capture the rest of the same report.
+        // An identity is only tracked after its first failure. Process entries with failures first,
+        // so that the successful entries in the same report are also attributed to the identity.
         loads.sort_by_cached_key(|(_, reported)| Reverse(reported.load.faults()));
 
         let mut services = self.services.lock();
@@ -156,7 +161,7 @@ impl Reports {
                 samples,
             } = reported;
             let service = services.entry(subject.service).or_default();
-            service.count_methods(now, &table);
+            service.update_methods(now, &table);
 
             let totals = match (subject.is_by_name, &subject.called) {
                 (false, _) => &mut service.by_weight,
@@ -182,7 +187,7 @@ impl Reports {
     }
 
     /// Records a report's traffic as dependencies of the calling release.
-    pub fn count_dependencies<'a>(
+    pub fn record_dependencies<'a>(
         &self,
         now: Duration,
         source: &Source,
@@ -209,7 +214,7 @@ impl Reports {
     ) {
         let mut dependencies = self.dependencies.lock();
         for (source, service, requests) in loads {
-            dependencies.add(now, source, service, requests);
+            dependencies.record(now, source, service, requests);
         }
     }
 
@@ -316,7 +321,7 @@ impl Reports {
                 .chain(totals.scraped_messages(now))
                 .collect()
         });
-        response.hang_limits = self.hang_limits.lock().learned(now);
+        response.hang_limits = self.hang_limits.lock().refresh_learned_limits(now);
         response
     }
 
@@ -351,8 +356,8 @@ impl Reports {
 impl ServiceTotals {
     /// Updates the service's tracked methods from a report, and drops evicted methods from its
     /// groups.
-    fn count_methods(&mut self, now: Duration, table: &Table) {
-        if !self.methods.count(now, table) {
+    fn update_methods(&mut self, now: Duration, table: &Table) {
+        if !self.methods.record(now, table) {
             return;
         }
 
@@ -485,12 +490,12 @@ fn evict_if_full<K: Clone + Eq + Hash, V, R: Ord>(
     counts: &mut HashMap<K, V>,
     rank: impl Fn(&V) -> R,
 ) {
-    if counts.len() < FAILING_MAX {
+    if counts.len() < TRACKED_ENTRIES_MAX {
         return;
     }
-    let fewest = counts.iter().min_by_key(|(_, count)| rank(count));
-    if let Some(fewest) = fewest.map(|(key, _)| key.clone()) {
-        counts.remove(&fewest);
+    let lowest_ranked = counts.iter().min_by_key(|(_, count)| rank(count));
+    if let Some(lowest_ranked) = lowest_ranked.map(|(key, _)| key.clone()) {
+        counts.remove(&lowest_ranked);
     }
 }
 

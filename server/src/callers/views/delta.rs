@@ -148,7 +148,7 @@ fn changed_instances(old: &[Arc<Instance>], new: &[Arc<Instance>]) -> BTreeMap<I
                 continue;
             }
             (Some(before), Some(after)) if before.id() == after.id() => {
-                let extent = extent(before, after);
+                let extent = change_extent(before, after);
                 old_iter.next();
                 (extent, new_iter.next())
             }
@@ -166,7 +166,7 @@ fn changed_instances(old: &[Arc<Instance>], new: &[Arc<Instance>]) -> BTreeMap<I
 }
 
 /// Returns how much of an instance's caller-visible data changed, or `None` if none did.
-fn extent(before: &Instance, after: &Instance) -> Option<Extent> {
+fn change_extent(before: &Instance, after: &Instance) -> Option<Extent> {
     if before.is_same_endpoint_as(after) {
         (before.status() != after.status()).then_some(Extent::Status)
     } else {

@@ -13,11 +13,11 @@ use crate::callers::views::delta::Step;
 use crate::callers::views::encode::{self, Encoded};
 use crate::long_work;
 
-/// Lower bound on the step history's length limit. Callers further behind than the history get a
-/// full view.
+/// Number of steps that the history can hold however small the view is. Callers that are further
+/// behind than the history get a full view.
 ///
-/// Large views change more often and cost more to send, so their limit grows to match the limit on
-/// instance changes.
+/// Large views change more often and cost more to send, so they may keep more: up to
+/// `instances / STEP_HISTORY_DIVISOR` steps.
 const STEPS_MIN: usize = 64;
 
 /// Limits the history to `instances / STEP_HISTORY_DIVISOR` instance changes. Beyond that, a delta
@@ -32,23 +32,23 @@ const STEP_INSTANCES_MIN: usize = 16;
 const DELTAS_BYTES_MAX: usize = 8 << 20;
 
 /// The instance count at which encoding a view takes milliseconds.
-const LARGE_VIEW: usize = 1_000;
+const LARGE_VIEW_INSTANCES: usize = 1_000;
 
 /// Approximate time to send a delta to one caller.
-const SEND_TIME: Duration = Duration::from_micros(25);
+const SEND_TIME_PER_CALLER: Duration = Duration::from_micros(25);
 
 /// Maximum ack delay, before `ROUTINE_ACK_FACTOR` is applied.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// Ack delay multiplier for routine changes. An ack costs as much as an update, so it pays to cover
-/// many updates with one.
+/// Ack delay multiplier for routine changes. Handling an ack costs as much as sending an update,
+/// and a longer delay lets a single ack cover many updates.
 const ROUTINE_ACK_FACTOR: u32 = 10;
 
 /// Returns how long callers should delay their acks, so that the acks don't compete with sending
-/// the update to all `callers`.
-pub fn ack_after(callers: usize) -> Duration {
-    let sent_after = SEND_TIME * u32::try_from(callers).unwrap_or(u32::MAX);
-    sent_after.min(ACK_DELAY_MAX)
+/// the update to all `caller_count` callers.
+pub fn ack_after(caller_count: usize) -> Duration {
+    let total_send_time = SEND_TIME_PER_CALLER * u32::try_from(caller_count).unwrap_or(u32::MAX);
+    total_send_time.min(ACK_DELAY_MAX)
 }
 
 /// A service's state at one revision.
@@ -63,9 +63,10 @@ pub enum Published {
 #[derive(Debug)]
 pub struct PublishedView {
     pub view: ServiceView,
-    callers: usize,
+    /// Number of subscribers when the view was published, which determines their ack delay.
+    caller_count: usize,
     encoded: OnceLock<Encoded>,
-    encoder: Arc<Encoder>,
+    encoder: Arc<EncoderLocks>,
     digest: OnceLock<u64>,
     /// The consecutive steps leading up to this view, oldest first.
     steps: VecDeque<Arc<Step>>,
@@ -75,11 +76,13 @@ pub struct PublishedView {
     groups: Mutex<BTreeMap<GroupName, Arc<Published>>>,
 }
 
-/// Locks shared by all of a service's views. Encoding a large view can use 100 MB, so only one is
-/// encoded at a time.
+/// Locks shared by all of a service's views. Encoding a large view can use 100 MB, so a service's
+/// large views are encoded one at a time.
 #[derive(Debug, Default)]
-struct Encoder {
-    running: Mutex<()>,
+struct EncoderLocks {
+    /// Held while a large view is being encoded.
+    encoding: Mutex<()>,
+    /// Queues lookups of a large view that hasn't been encoded yet.
     lookups: tokio::sync::Mutex<()>,
 }
 
@@ -88,12 +91,12 @@ impl PublishedView {
     pub(crate) fn after(
         before: Option<&PublishedView>,
         view: ServiceView,
-        callers: usize,
+        caller_count: usize,
     ) -> PublishedView {
         let before = before.filter(|before| before.view.revision < view.revision);
         let mut published = PublishedView {
             view,
-            callers,
+            caller_count,
             encoded: OnceLock::new(),
             encoder: Arc::default(),
             digest: OnceLock::new(),
@@ -144,7 +147,7 @@ impl PublishedView {
 
     pub fn encoded(&self) -> &Encoded {
         self.compute_once(&self.encoded, || {
-            let _running = self.is_large().then(|| self.encoder.running.lock());
+            let _encoding = self.is_large().then(|| self.encoder.encoding.lock());
             encode::encode_view(&self.view)
         })
     }
@@ -160,7 +163,7 @@ impl PublishedView {
     }
 
     fn is_large(&self) -> bool {
-        self.view.instances.len() >= LARGE_VIEW
+        self.view.instances.len() >= LARGE_VIEW_INSTANCES
     }
 
     /// Returns the digest that callers use to verify their view after applying a delta.
@@ -177,7 +180,7 @@ impl PublishedView {
     /// for a large view.
     fn compute_once<'a, T>(&self, value: &'a OnceLock<T>, compute: impl FnOnce() -> T) -> &'a T {
         match value.get() {
-            Some(known) => known,
+            Some(cached) => cached,
             None => long_work::run(self.is_large(), || value.get_or_init(compute)),
         }
     }
@@ -187,8 +190,8 @@ impl PublishedView {
     pub fn delta_since(&self, revision: u64) -> Option<Bytes> {
         let first = self.steps.iter().position(|step| step.from == revision)?;
         let mut deltas = self.deltas.lock();
-        if let Some(known) = deltas.get(&revision) {
-            return Some(known.clone());
+        if let Some(cached) = deltas.get(&revision) {
+            return Some(cached.clone());
         }
         if deltas.values().map(Bytes::len).sum::<usize>() >= DELTAS_BYTES_MAX {
             return None;
@@ -200,7 +203,7 @@ impl PublishedView {
             step.extend(next);
         }
 
-        let mut ack_after = ack_after(self.callers);
+        let mut ack_after = ack_after(self.caller_count);
         if step.is_routine {
             ack_after *= ROUTINE_ACK_FACTOR;
         }
@@ -215,8 +218,8 @@ impl PublishedView {
     /// request it at any rate.
     pub(crate) fn group_view(&self, group: &GroupName) -> Option<Arc<Published>> {
         let mut groups = self.groups.lock();
-        if let Some(known) = groups.get(group) {
-            return Some(Arc::clone(known));
+        if let Some(cached) = groups.get(group) {
+            return Some(Arc::clone(cached));
         }
 
         let mut view = PublishedView::after(None, self.view.for_group(group)?, 0);
@@ -291,7 +294,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_view_lookups_queue_until_encoded() {
-        let view = Catalog::with(&[("v1", LARGE_VIEW as _)]).view();
+        let view = Catalog::with(&[("v1", LARGE_VIEW_INSTANCES as _)]).view();
         let old = PublishedView::after(None, view.clone(), 0);
         let mut new = PublishedView::after(None, view, 0);
         new.share_encoder(Some(&old));

@@ -18,6 +18,7 @@ pub(super) type Position = (u16, u64);
 /// A service's subscribers.
 #[derive(Debug, Default)]
 pub(super) struct Listeners {
+    /// The sequence number for the next listener.
     next: u64,
     by_position: BTreeMap<Position, Arc<Listener>>,
     /// The pass in progress, or `None` if every listener has been woken since the last change.
@@ -67,7 +68,7 @@ impl Listeners {
     }
 
     /// Records a service change. Returns `true` if it starts a new pass.
-    pub(super) fn changed(&mut self) -> bool {
+    pub(super) fn record_change(&mut self) -> bool {
         if let Some(pass) = &mut self.pass {
             pass.needs_rerun |= pass.next > Position::default();
             return false;
@@ -127,7 +128,7 @@ mod tests {
     fn many_changes_during_a_pass_cause_one_more_pass() {
         let service = ServiceName::parse("catalog").expect("valid");
         let mut listeners = Listeners::default();
-        assert!(!listeners.changed(), "no listener, no pass");
+        assert!(!listeners.record_change(), "no listener, no pass");
         let notifier = Arc::default();
         for _ in 0..3 * WAKE_BATCH {
             listeners.add(Arc::new(Listener::new(&service, &notifier)));
@@ -140,14 +141,14 @@ mod tests {
                 .for_each(|listener| listener.rearm());
             std::iter::from_fn(|| notifier.pop()).count()
         };
-        assert!(listeners.changed());
+        assert!(listeners.record_change());
         assert!(listeners.wake_batch());
         assert_eq!(read(&listeners), WAKE_BATCH);
         for _ in 0..100 {
-            assert!(!listeners.changed());
+            assert!(!listeners.record_change());
         }
         let batches = (1..100).find(|_| !listeners.wake_batch());
         assert_eq!((batches, read(&listeners)), (Some(2 + 3), 3 * WAKE_BATCH));
-        assert!(listeners.changed());
+        assert!(listeners.record_change());
     }
 }

@@ -16,7 +16,7 @@ pub struct Notifier {
     /// The client's port, which is the same for all streams on a connection.
     pub(super) port: u16,
     /// Changed services, oldest first. Each appears at most once.
-    due: Mutex<VecDeque<ServiceName>>,
+    queue: Mutex<VecDeque<ServiceName>>,
 }
 
 impl Notifier {
@@ -34,7 +34,7 @@ impl Notifier {
 
     /// Queues a changed service and wakes the task.
     pub fn notify(&self, service: &ServiceName) {
-        self.due().push_back(service.clone());
+        self.lock_queue().push_back(service.clone());
         self.waker.wake();
     }
 
@@ -45,22 +45,22 @@ impl Notifier {
 
     /// Dequeues the next changed service.
     pub fn pop(&self) -> Option<ServiceName> {
-        self.due().pop_front()
+        self.lock_queue().pop_front()
     }
 
     pub fn has_more(&self) -> bool {
-        !self.due().is_empty()
+        !self.lock_queue().is_empty()
     }
 
     pub fn forget(&self, service: &ServiceName) {
-        let mut due = self.due();
-        due.retain(|due| due != service);
-        if due.is_empty() {
-            due.shrink_to_fit();
+        let mut queue = self.lock_queue();
+        queue.retain(|queued| queued != service);
+        if queue.is_empty() {
+            queue.shrink_to_fit();
         }
     }
 
-    fn due(&self) -> MutexGuard<'_, VecDeque<ServiceName>> {
-        self.due.lock()
+    fn lock_queue(&self) -> MutexGuard<'_, VecDeque<ServiceName>> {
+        self.queue.lock()
     }
 }

@@ -135,7 +135,7 @@ impl Views {
             Some(watched) => self.read(service, &watched),
             None => {
                 let revision = self.revision();
-                let group = self.group(service);
+                let group = self.resolve_group(service);
                 group.unwrap_or_else(|| Arc::new(Published::Absent(revision)))
             }
         }
@@ -171,7 +171,7 @@ impl Views {
     ) -> Published {
         let revision = self.revision();
         match self
-            .group(name)
+            .resolve_group(name)
             .as_ref()
             .and_then(|published| published.present())
         {
@@ -185,7 +185,7 @@ impl Views {
     }
 
     /// Resolves a `GROUP.SERVICE` name to that group's view.
-    fn group(&self, name: &ServiceName) -> Option<Arc<Published>> {
+    fn resolve_group(&self, name: &ServiceName) -> Option<Arc<Published>> {
         let (group, service) = name.split_group()?;
         let latest = self.services.get(&service)?.latest();
         if !latest.is_service() {
@@ -220,8 +220,8 @@ impl Views {
         // compute its view.
         let unknown = || WatchedService::new(1);
 
-        // Add the listener while holding the entry lock, so that `forget` can't remove the entry as
-        // unused.
+        // Add the listener while holding the entry lock, so that `remove_if_unused` can't remove the
+        // entry first.
         let entry = self.services.entry(service.clone()).or_insert_with(unknown);
         let watched = Arc::clone(&entry);
         let position = watched.listeners().add(Arc::clone(&listener));
@@ -248,9 +248,9 @@ impl Views {
             self.set_namespaces(service, registry.allowed_in(service));
             let before = self.services.get(service).map(|watched| watched.latest());
             match registry.view(service) {
-                Some(view) => self.put(service, view),
+                Some(view) => self.publish_view(service, view),
                 None => {
-                    self.end(service, revision);
+                    self.publish_absent(service, revision);
                     // The name may still resolve to a group as `GROUP.SERVICE`.
                     groups.push(service.clone());
                 }
@@ -323,16 +323,16 @@ impl Views {
             .services()
             .map(|service| service.name().clone())
             .collect();
-        let ended: Vec<ServiceName> = self
+        let removed: Vec<ServiceName> = self
             .services
             .iter()
             .map(|entry| entry.key().clone())
             .filter(|name| registry.service(name).is_none())
             .collect();
-        self.publish(registry, known.iter().chain(&ended));
+        self.publish(registry, known.iter().chain(&removed));
     }
 
-    fn put(&self, service: &ServiceName, view: ServiceView) {
+    fn publish_view(&self, service: &ServiceName, view: ServiceView) {
         // Only this thread publishes, so the view can't change before the entry is locked.
         let (latest, callers) = match self.services.get(service) {
             Some(watched) => (Some(watched.latest()), watched.listeners().len()),
@@ -353,17 +353,17 @@ impl Views {
         let base = if callers > 0 { before } else { None };
         let mut published = PublishedView::after(base, view, callers);
         published.share_encoder(before);
-        self.set(service, Published::Present(Box::new(published)));
+        self.set_latest(service, Published::Present(Box::new(published)));
     }
 
-    fn end(&self, service: &ServiceName, revision: u64) {
+    fn publish_absent(&self, service: &ServiceName, revision: u64) {
         if self.services.contains_key(service) {
-            self.set(service, Published::Absent(revision));
+            self.set_latest(service, Published::Absent(revision));
         }
-        self.forget(service);
+        self.remove_if_unused(service);
     }
 
-    fn set(&self, service: &ServiceName, published: Published) {
+    fn set_latest(&self, service: &ServiceName, published: Published) {
         let absent = || WatchedService::new(0);
         let exists = published.is_service();
         let entry = self.services.entry(service.clone()).or_insert_with(absent);
@@ -385,7 +385,7 @@ impl Views {
 
     /// Queues an entry's callers to be woken, unless it's already queued.
     fn wake(&self, watched: Arc<WatchedService>) {
-        let has_started = watched.listeners().changed();
+        let has_started = watched.listeners().record_change();
         if has_started {
             self.wake_queue().push_back(watched);
             self.wake_signal.notify_one();
@@ -393,7 +393,7 @@ impl Views {
     }
 
     /// Removes an entry if it has no subscribers and isn't an existing service.
-    fn forget(&self, service: &ServiceName) {
+    fn remove_if_unused(&self, service: &ServiceName) {
         self.services.remove_if(service, |_, watched| {
             watched.listeners().is_empty() && !watched.latest().is_service()
         });
@@ -477,6 +477,6 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         self.watched.listeners().remove(self.position);
-        self.views.forget(&self.listener.service);
+        self.views.remove_if_unused(&self.listener.service);
     }
 }

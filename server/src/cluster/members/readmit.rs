@@ -10,7 +10,7 @@ use trimtab_proto::v1::{ReadmitReplicaRequest, ReadmitReplicaResponse};
 use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::text::Identity;
 
-use super::{change, check_not_removed_since, identify_new_replica, members};
+use super::{change_members, check_not_removed_since, identify_new_replica, members};
 use crate::cluster::Cluster;
 use crate::raft::conf_change::{Change, ChangeError};
 use crate::raft::error::ProposeError;
@@ -48,7 +48,8 @@ pub(super) async fn readmit(
 
     let mut changed = false;
     for step in steps {
-        changed |= change(&cluster, step, &request.actor, &request.reason, &identity).await?;
+        changed |=
+            change_members(&cluster, step, &request.actor, &request.reason, &identity).await?;
     }
     Ok(ReadmitReplicaResponse {
         changed,

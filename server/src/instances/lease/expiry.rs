@@ -17,9 +17,9 @@ use super::mass_expiry_guard::MassExpiry;
 use super::state::{LeaderTerm, Lease, LeaseGrant, NextAction, NextCheck, Staleness};
 use super::table::LeaseTable;
 
-/// Maximum number of leases checked per call to [`Leases::propose`], which takes tens of
-/// milliseconds. After an election, every lease needs checking, so the work is spread over several
-/// calls.
+/// Maximum number of leases checked per call to [`Leases::propose`]. Checking this many takes tens
+/// of milliseconds. After an election, every lease needs checking, so the work is spread over
+/// several calls.
 const CHECKS_PER_TICK_MAX: usize = 16_384;
 
 /// Maximum number of leases per command. Applying a full command blocks other changes for about a
@@ -94,11 +94,11 @@ impl Leases {
                 self.update(key, |lease| lease.set_leaving(*leaving))
             }
             Event::LeaseSuspected { key, since } => {
-                self.change(now, key, |lease| lease.on_suspected(*since));
+                self.update_and_recheck(now, key, |lease| lease.on_suspected(*since));
             }
-            Event::LeaseRevived { key } => self.change(now, key, Lease::on_revived),
+            Event::LeaseRevived { key } => self.update_and_recheck(now, key, Lease::on_revived),
             Event::LeaseEnded { key } => self.end(key),
-            Event::AddressReused { key } => self.address_reused(now, key.clone()),
+            Event::AddressReused { key } => self.on_address_reused(now, key.clone()),
             Event::ServiceChanged(_)
             | Event::ServiceEnded(..)
             | Event::ClusterChanged(_)
@@ -130,8 +130,8 @@ impl Leases {
             }
         }
 
-        for key in registry.with_reused_address() {
-            self.address_reused(now, key);
+        for key in registry.displaced_leases() {
+            self.on_address_reused(now, key);
         }
     }
 
@@ -143,14 +143,14 @@ impl Leases {
         self.leading = Some(term);
         self.leader_term.since = now;
         for key in std::mem::take(&mut self.reused) {
-            self.address_reused(now, key);
+            self.on_address_reused(now, key);
         }
     }
 
     /// Returns the leases whose address has since been registered by another process.
     ///
     /// These must be renewed within `address_grace`, and again after every leader change.
-    pub fn with_reused_address(&self) -> &BTreeSet<LeaseKey> {
+    pub fn displaced_leases(&self) -> &BTreeSet<LeaseKey> {
         &self.reused
     }
 
@@ -165,7 +165,7 @@ impl Leases {
             for key in stats.reset() {
                 // Due leases have no scheduled check. Put them at the front of the queue in case
                 // this replica is reelected.
-                self.leases.check_at(&key, LeaseTime::default());
+                self.leases.schedule_check(&key, LeaseTime::default());
             }
         }
     }
@@ -192,7 +192,7 @@ impl Leases {
             self.update(key, |lease| lease.renew(now, via));
             // A stale lease may need reviving, so check it immediately.
             if was_stale {
-                self.leases.check_at(key, now);
+                self.leases.schedule_check(key, now);
             }
         }
         lost
@@ -216,7 +216,7 @@ impl Leases {
             term: self.leading?,
             ..ExpireLeases::default()
         };
-        self.check_due(now, &mut changes);
+        self.run_scheduled_checks(now, &mut changes);
         self.expire_due(now, &mut changes);
         (!changes.is_empty()).then_some(Command::ExpireLeases(changes))
     }
@@ -241,21 +241,21 @@ impl Leases {
         self.leases.get(key).map(|lease| lease.staleness(now))
     }
 
-    fn address_reused(&mut self, now: LeaseTime, key: LeaseKey) {
+    fn on_address_reused(&mut self, now: LeaseTime, key: LeaseKey) {
         self.require_renewal(&key, now.after(self.settings.address_grace), None);
         self.reused.insert(key);
     }
 
-    /// Requires a keepalive before the deadline `by`, bringing the lease's next check forward if
+    /// Requires a keepalive before `deadline`, bringing the lease's next check forward if
     /// necessary.
-    fn require_renewal(&mut self, key: &LeaseKey, by: LeaseTime, via: Option<ReplicaId>) {
+    fn require_renewal(&mut self, key: &LeaseKey, deadline: LeaseTime, via: Option<ReplicaId>) {
         let mut is_sooner = false;
         self.update(key, |lease| {
-            let is_later = matches!(lease.next_check, NextCheck::At(later) if later > by);
-            is_sooner = lease.require_renewal(by, via) && is_later;
+            let is_later = matches!(lease.next_check, NextCheck::At(later) if later > deadline);
+            is_sooner = lease.require_renewal(deadline, via) && is_later;
         });
         if is_sooner {
-            self.leases.check_at(key, by);
+            self.leases.schedule_check(key, deadline);
         }
     }
 
@@ -265,7 +265,7 @@ impl Leases {
         let stats = self.stats.entry(key.service.clone()).or_default();
         stats.add(&lease.stats_entry());
 
-        let next_check = match lease.next(now, &self.settings) {
+        let next_check = match lease.next_action(now, &self.settings) {
             NextAction::Wait(next_check) => next_check,
             _ => now,
         };
@@ -299,9 +299,14 @@ impl Leases {
 
     /// Modifies a lease and schedules an immediate check, since its deadline may have moved
     /// earlier.
-    fn change(&mut self, now: LeaseTime, key: &LeaseKey, change: impl FnOnce(&mut Lease)) {
+    fn update_and_recheck(
+        &mut self,
+        now: LeaseTime,
+        key: &LeaseKey,
+        change: impl FnOnce(&mut Lease),
+    ) {
         self.update(key, change);
-        self.leases.check_at(key, now);
+        self.leases.schedule_check(key, now);
     }
 
     /// Modifies a lease, keeping the statistics in sync. If it was due for removal, schedules
@@ -330,13 +335,13 @@ impl Leases {
         }
 
         if due.is_some() {
-            self.leases.check_at(key, LeaseTime::default());
+            self.leases.schedule_check(key, LeaseTime::default());
         }
     }
 
     /// Runs the checks scheduled up to `now`, adding suspect and revived leases to `changes` and
     /// marking expired ones as due for removal.
-    fn check_due(&mut self, now: LeaseTime, changes: &mut ExpireLeases) {
+    fn run_scheduled_checks(&mut self, now: LeaseTime, changes: &mut ExpireLeases) {
         for _ in 0..CHECKS_PER_TICK_MAX {
             if changes.len() >= LEASES_PER_COMMAND_MAX {
                 return;
@@ -351,8 +356,8 @@ impl Leases {
             let Some(lease) = self.leases.get(&key) else {
                 continue;
             };
-            match lease.next(now, &self.settings) {
-                NextAction::Wait(next_check) => self.leases.check_at(&key, next_check),
+            match lease.next_action(now, &self.settings) {
+                NextAction::Wait(next_check) => self.leases.schedule_check(&key, next_check),
                 NextAction::Suspect => {
                     self.track_proposal(now, &key, |lease| lease.mark_suspect(now));
                     changes.suspect.push(key);
@@ -382,7 +387,7 @@ impl Leases {
 
             for key in due {
                 let lease = self.leases.get(&key);
-                let next = lease.map(|lease| lease.next(now, &self.settings));
+                let next = lease.map(|lease| lease.next_action(now, &self.settings));
                 self.track_proposal(now, &key, |lease| lease.mark_expiring(now));
                 if let Some(NextAction::Expire(suspect_since)) = next {
                     changes.expire.push(Expiry { key, suspect_since });
@@ -406,7 +411,8 @@ impl Leases {
 
     /// Marks a lease as having a proposal in flight, and schedules a retry in case it is lost.
     fn track_proposal(&mut self, now: LeaseTime, key: &LeaseKey, mark: impl FnOnce(&mut Lease)) {
-        self.leases.check_at(key, now.after(self.settings.retry));
+        self.leases
+            .schedule_check(key, now.after(self.settings.retry));
         self.update(key, mark);
     }
 }

@@ -103,21 +103,21 @@ pub(crate) struct ExpiryStats {
 impl ExpiryStats {
     pub(crate) fn add(&mut self, stats_entry: &StatsEntry) {
         self.leases += 1;
-        self.count(stats_entry);
+        self.increment_tallies(stats_entry);
     }
 
     pub(crate) fn remove(&mut self, stats_entry: &StatsEntry) {
         self.leases -= 1;
-        self.decrement(stats_entry);
+        self.decrement_tallies(stats_entry);
     }
 
     /// Replaces a lease's entry. The lease must not be due for removal.
     pub(crate) fn replace(&mut self, before: &StatsEntry, after: &StatsEntry) {
-        self.decrement(before);
-        self.count(after);
+        self.decrement_tallies(before);
+        self.increment_tallies(after);
     }
 
-    fn count(&mut self, stats_entry: &StatsEntry) {
+    fn increment_tallies(&mut self, stats_entry: &StatsEntry) {
         for scope in stats_entry.domain.iter().flat_map(FailureDomain::scopes) {
             let tally = self.tallies.entry(scope).or_default();
             tally.leases += 1;
@@ -125,7 +125,7 @@ impl ExpiryStats {
         }
     }
 
-    fn decrement(&mut self, stats_entry: &StatsEntry) {
+    fn decrement_tallies(&mut self, stats_entry: &StatsEntry) {
         for scope in stats_entry.domain.iter().flat_map(FailureDomain::scopes) {
             let Some(tally) = self.tallies.get_mut(&scope) else {
                 continue;
@@ -286,8 +286,9 @@ impl ExpiryStats {
             let has_timed_out = protection.times_out_at(settings) <= now;
             if is_mass_loss {
                 protection.recovered_at = None;
-                // Lift the protection if it has nothing left to delay. Keep one that has timed out,
-                // though, so that the same outage can't trigger it again.
+                // Lift the protection if it has no removals left to delay. However, keep the record
+                // of a protection that has timed out, so that the same outage can't start a new
+                // protection.
                 if !has_due_leases && !has_timed_out {
                     self.protections.remove(&scope);
                 }
@@ -319,7 +320,7 @@ impl ExpiryStats {
             }
         }
 
-        let mut reported: BTreeSet<&FailureDomain> = BTreeSet::new();
+        let mut covered_domains: BTreeSet<&FailureDomain> = BTreeSet::new();
         let mut mass_expiries = Vec::new();
         for (scope, protection) in &self.protections {
             let mut end = protection.times_out_at(settings);
@@ -329,11 +330,13 @@ impl ExpiryStats {
             let ends_in = end.since(now);
 
             let delayed = by_scope.remove(scope).unwrap_or_default();
-            let is_new = delayed.iter().any(|(domain, _)| !reported.contains(domain));
+            let is_new = delayed
+                .iter()
+                .any(|(domain, _)| !covered_domains.contains(domain));
             if ends_in.is_zero() || !is_new {
                 continue;
             }
-            reported.extend(delayed.iter().map(|(domain, _)| domain));
+            covered_domains.extend(delayed.iter().map(|(domain, _)| domain));
 
             let tally = self.tally(scope);
             mass_expiries.push(MassExpiry {

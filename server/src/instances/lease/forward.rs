@@ -25,7 +25,7 @@ const QUEUE_MAX: usize = 4_096;
 const BATCH_MAX: usize = 10_000;
 /// Timeout for delivering a batch, long enough to outlast an election. On timeout, the instances
 /// must try another replica.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backoff before retrying a batch against the same leader.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -92,12 +92,12 @@ impl Batch {
             response_tx,
         } in self.waiting
         {
-            let lost_of_stream = leases
+            let lost_leases = leases
                 .into_iter()
                 .filter(|lease| lost.contains(lease))
                 .collect();
             // Sending only fails if the stream has closed and no longer needs a response.
-            let _ = response_tx.send(lost_of_stream);
+            let _ = response_tx.send(lost_leases);
         }
     }
 }
@@ -106,7 +106,7 @@ impl Forwarder {
     /// Forwards batches until every sender is dropped.
     pub async fn run(mut self, lessor: Arc<LessorTask>, handle: Handle, peers: Peers) {
         while let Some(first) = self.0.recv().await {
-            let batch = self.gather(first).await;
+            let batch = self.collect_batch(first).await;
             // Dropping an undelivered batch reports the failure to its streams.
             if let Some(lost) = deliver(&batch, &lessor, &handle, &peers).await {
                 batch.respond(&lost);
@@ -115,7 +115,7 @@ impl Forwarder {
     }
 
     /// Collects messages for [`BATCH_WINDOW`], or until the batch is full.
-    async fn gather(&mut self, first: ForwardRequest) -> Batch {
+    async fn collect_batch(&mut self, first: ForwardRequest) -> Batch {
         let mut batch = Batch::default();
         batch.add(first);
 
@@ -155,8 +155,8 @@ async fn deliver(
     let delivered = async {
         loop {
             let known = Leadership::new(&status.borrow_and_update());
-            // Forward keepalives even when this replica isn't serving, because it may be the only
-            // one that an instance can reach.
+            // An instance may be unable to reach any other replica, so forward its keepalives even
+            // when this replica isn't serving.
             let leader = match handle.health().borrow().serving {
                 Serving::Yes => known.leader.filter(|leader| *leader != handle.id()),
                 Serving::No { leader } => Some(leader),
@@ -169,11 +169,11 @@ async fn deliver(
                     }
                     tokio::time::sleep(RETRY_BACKOFF).await;
                 }
-                () = changed_from(known, &mut status) => {}
+                () = wait_for_leadership_change(known, &mut status) => {}
             }
         }
     };
-    timeout(TIMEOUT, delivered).await.ok()
+    timeout(DELIVERY_TIMEOUT, delivered).await.ok()
 }
 
 /// The consensus state that determines where to send a batch.
@@ -193,7 +193,10 @@ impl Leadership {
     }
 }
 
-async fn changed_from(known: Leadership, status: &mut watch::Receiver<ConsensusStatus>) {
+async fn wait_for_leadership_change(
+    known: Leadership,
+    status: &mut watch::Receiver<ConsensusStatus>,
+) {
     let changed = status.wait_for(|status| Leadership::new(status) != known);
     if changed.await.is_err() {
         // Raft has stopped, so leadership will never change. Returning would make `deliver` spin.
@@ -223,7 +226,7 @@ async fn try_deliver(
     let lost = response
         .lost
         .iter()
-        .filter_map(|lease| convert::lease_key(lease).ok())
+        .filter_map(|lease| convert::parse_lease_key(lease).ok())
         .collect();
     Some(lost)
 }

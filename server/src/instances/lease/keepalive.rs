@@ -41,9 +41,10 @@ pub struct KeepaliveStreams {
     lessor: Arc<LessorTask>,
     streams: Mutex<Streams>,
     forwarder: ForwardSender,
-    notices: watch::Sender<u64>,
+    /// Wakes the streams when an instance may need to retire, drain or renew its lease.
+    notices_tx: watch::Sender<u64>,
     /// Revision of the latest route change, not counting a service's initial route.
-    routed: watch::Sender<u64>,
+    route_revision_tx: watch::Sender<u64>,
 }
 
 /// Tracks which stream renews each lease, and which instances must drain or retire.
@@ -52,7 +53,7 @@ struct Streams {
     /// ID of the most recently opened stream.
     last_id: u64,
     /// Number of open streams.
-    open: usize,
+    open_count: usize,
     /// The stream that currently renews each lease.
     holders: HashMap<LeaseKey, StreamId>,
     retiring: HashSet<LeaseKey>,
@@ -62,7 +63,7 @@ struct Streams {
     takeovers: Takeovers,
     expired: ExpiredInstances,
     /// Number of times a lease has moved between streams.
-    moves: u64,
+    move_count: u64,
 }
 
 impl Streams {
@@ -105,7 +106,7 @@ impl Streams {
         }
     }
 
-    fn hold<'a>(&mut self, stream: StreamId, leases: impl Iterator<Item = &'a LeaseKey>) {
+    fn assign_leases<'a>(&mut self, stream: StreamId, leases: impl Iterator<Item = &'a LeaseKey>) {
         for lease in leases {
             match self.holders.get_mut(lease) {
                 None => {
@@ -113,7 +114,7 @@ impl Streams {
                 }
                 Some(holder) if *holder != stream => {
                     *holder = stream;
-                    self.moves += 1;
+                    self.move_count += 1;
                 }
                 Some(_) => {}
             }
@@ -135,45 +136,45 @@ impl KeepaliveStreams {
             lessor,
             streams: Mutex::new(Streams::default()),
             forwarder,
-            notices: watch::Sender::new(0),
-            routed: watch::Sender::new(0),
+            notices_tx: watch::Sender::new(0),
+            route_revision_tx: watch::Sender::new(0),
         })
     }
 
     /// Subscribes to possible changes in [`KeepaliveStreams::retiring`],
-    /// [`KeepaliveStreams::with_reused_address`] and [`KeepaliveStreams::drained`].
-    pub fn notices(&self) -> watch::Receiver<u64> {
-        self.notices.subscribe()
+    /// [`KeepaliveStreams::displaced_leases`] and [`KeepaliveStreams::drained`].
+    pub fn subscribe_to_notices(&self) -> watch::Receiver<u64> {
+        self.notices_tx.subscribe()
     }
 
     /// Filters `leases` to those that need an immediate keepalive because another process
     /// registered their address.
-    pub fn with_reused_address<'a>(
+    pub fn displaced_leases<'a>(
         &self,
         leases: impl Iterator<Item = &'a LeaseKey>,
     ) -> Vec<LeaseKey> {
-        self.lessor.with_reused_address(leases)
+        self.lessor.displaced_leases(leases)
     }
 
     /// Wakes the streams after a role change if any instance's address has been reused.
     ///
     /// A new leader hasn't seen earlier keepalives, so those instances must send another to keep
     /// their leases.
-    pub fn role_changed(&self) {
-        if !self.lessor.lock().with_reused_address().is_empty() {
+    pub fn on_role_changed(&self) {
+        if !self.lessor.lock().displaced_leases().is_empty() {
             self.wake_streams();
         }
     }
 
     /// Subscribes to route changes, which are pushed to instances immediately. Other changes wait
     /// for the next keepalive response.
-    pub fn routes(&self) -> watch::Receiver<u64> {
-        self.routed.subscribe()
+    pub fn subscribe_to_routes(&self) -> watch::Receiver<u64> {
+        self.route_revision_tx.subscribe()
     }
 
-    /// Notifies [`KeepaliveStreams::routes`] subscribers if any service in `changed` has a new
-    /// route.
-    pub fn published(&self, registry: &Registry, changed: &[&ServiceName]) {
+    /// Notifies [`KeepaliveStreams::subscribe_to_routes`] subscribers if any service in `changed`
+    /// has a new route.
+    pub fn on_published(&self, registry: &Registry, changed: &[&ServiceName]) {
         let newest = changed
             .iter()
             .filter_map(|name| registry.service(name))
@@ -182,7 +183,7 @@ impl KeepaliveStreams {
             .max()
             .unwrap_or_default();
 
-        self.routed.send_if_modified(|known| {
+        self.route_revision_tx.send_if_modified(|known| {
             let is_newer = newest > *known;
             *known = newest.max(*known);
             is_newer
@@ -211,8 +212,10 @@ impl KeepaliveStreams {
 
     /// Returns the instance IDs that were taken over repeatedly in the last minute, with their
     /// counts.
-    pub fn contested(&self, service: &ServiceName) -> Vec<(InstanceId, usize)> {
-        self.streams().takeovers.contested(Instant::now(), service)
+    pub fn contested_ids(&self, service: &ServiceName) -> Vec<(InstanceId, usize)> {
+        self.streams()
+            .takeovers
+            .contested_ids(Instant::now(), service)
     }
 
     /// Returns `true` if `instance` was removed because its lease expired.
@@ -225,50 +228,50 @@ impl KeepaliveStreams {
     pub fn open_stream(&self) -> StreamId {
         let mut streams = self.streams();
         streams.last_id += 1;
-        streams.open += 1;
+        streams.open_count += 1;
         StreamId(streams.last_id)
     }
 
-    /// Closes a keepalive stream, reporting the first `broken` entries of `leases` to the leader as
-    /// broken.
+    /// Closes a keepalive stream, reporting the first `broken_count` entries of `leases` to the
+    /// leader as broken.
     ///
     /// Leases that have moved to another local stream are skipped. Nothing is reported just after a
     /// process pause, because the instances will have failed over to other replicas and a new
     /// leader may not know that yet.
-    pub fn close_stream(&self, stream: StreamId, leases: Vec<LeaseKey>, broken: usize) {
+    pub fn close_stream(&self, stream: StreamId, leases: Vec<LeaseKey>, broken_count: usize) {
         let mut streams = self.streams();
-        streams.open = streams.open.saturating_sub(1);
+        streams.open_count = streams.open_count.saturating_sub(1);
 
         let mut abandoned = Vec::new();
         for (position, lease) in leases.into_iter().enumerate() {
             if streams.holders.get(&lease) == Some(&stream) {
                 streams.holders.remove(&lease);
-                if position < broken {
+                if position < broken_count {
                     abandoned.push(lease);
                 }
             }
         }
         drop(streams);
 
-        if broken > 0 && !self.lessor.was_paused() {
+        if broken_count > 0 && !self.lessor.was_paused() {
             self.report_broken(abandoned);
         }
     }
 
     pub fn stream_count(&self) -> usize {
-        self.streams().open
+        self.streams().open_count
     }
 
     /// Updates the stream state from applied events.
-    pub fn applied(&self, registry: &Registry, events: &[Event]) {
+    pub fn on_applied(&self, registry: &Registry, events: &[Event]) {
         lessor_task::log_applied(events);
 
         let mut has_notice = false;
         let mut streams = self.streams();
         streams
             .takeovers
-            .applied(Instant::now(), wall_clock::now(), events);
-        streams.expired.applied(events);
+            .on_applied(Instant::now(), wall_clock::now(), events);
+        streams.expired.on_applied(events);
 
         for event in events {
             match event {
@@ -284,7 +287,7 @@ impl KeepaliveStreams {
                 Event::LeaseEnded { key } => {
                     streams.drained.remove(key);
                     streams.retiring.remove(key);
-                    streams.draining.lease_ended(key);
+                    streams.draining.remove_lease(key);
                     streams.holders.remove(key);
                 }
                 Event::AddressReused { .. } => has_notice = true,
@@ -299,7 +302,7 @@ impl KeepaliveStreams {
     }
 
     /// Rebuilds the drained and retiring sets after the registry is restored.
-    pub fn restored(&self, registry: &Registry) {
+    pub fn on_restored(&self, registry: &Registry) {
         let mut streams = self.streams();
         streams.retiring.clear();
         streams.drained.clear();
@@ -324,7 +327,7 @@ impl KeepaliveStreams {
     }
 
     /// Returns the groups that are waiting for in-flight requests to complete before retiring.
-    pub fn draining(&self) -> Vec<GroupKey> {
+    pub fn draining_groups(&self) -> Vec<GroupKey> {
         self.streams().draining.groups()
     }
 
@@ -342,20 +345,24 @@ impl KeepaliveStreams {
     }
 
     fn wake_streams(&self) {
-        self.notices
+        self.notices_tx
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 
     /// Returns the number of times a lease has moved between streams.
-    pub fn moves(&self) -> u64 {
-        self.streams().moves
+    pub fn move_count(&self) -> u64 {
+        self.streams().move_count
     }
 
-    /// Assigns `leases` to `stream` and returns the updated [`KeepaliveStreams::moves`] count.
-    pub fn hold<'a>(&self, stream: StreamId, leases: impl Iterator<Item = &'a LeaseKey>) -> u64 {
+    /// Assigns `leases` to `stream` and returns the updated [`KeepaliveStreams::move_count`] count.
+    pub fn assign_leases<'a>(
+        &self,
+        stream: StreamId,
+        leases: impl Iterator<Item = &'a LeaseKey>,
+    ) -> u64 {
         let mut streams = self.streams();
-        streams.hold(stream, leases);
-        streams.moves
+        streams.assign_leases(stream, leases);
+        streams.move_count
     }
 
     pub fn forget(&self, leases: &[LeaseKey]) {
@@ -443,7 +450,7 @@ mod tests {
             (200, true),
         ] {
             let stream = streams.open_stream();
-            streams.hold(stream, iter::once(&lease));
+            streams.assign_leases(stream, iter::once(&lease));
             advance(Duration::from_millis(passed_ms)).await;
             streams.close_stream(stream, vec![lease.clone()], 1);
             assert_eq!(forwarded.try_recv().is_ok(), is_reported, "{passed_ms}");

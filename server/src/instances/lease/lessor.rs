@@ -57,7 +57,7 @@ impl Lessor {
         }
     }
 
-    pub fn restored(&mut self, registry: &Registry) {
+    pub fn on_restored(&mut self, registry: &Registry) {
         self.leases.reset(self.clock.now(), registry);
     }
 
@@ -147,8 +147,8 @@ impl Lessor {
         (self.leases.len(), self.leases.suspects())
     }
 
-    pub fn with_reused_address(&self) -> &BTreeSet<LeaseKey> {
-        self.leases.with_reused_address()
+    pub fn displaced_leases(&self) -> &BTreeSet<LeaseKey> {
+        self.leases.displaced_leases()
     }
 
     /// Exposes the leases so that the simulation can inject bugs.

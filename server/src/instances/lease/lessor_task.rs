@@ -66,7 +66,7 @@ impl LessorTask {
         pauses.was_paused(Instant::now())
     }
 
-    pub fn role_changed(&self, status: &ConsensusStatus) {
+    pub fn on_role_changed(&self, status: &ConsensusStatus) {
         let term = status.is_caught_up_leader.then_some(status.term);
         self.lock().set_leader_term(term);
     }
@@ -101,12 +101,12 @@ impl LessorTask {
 
     /// Filters `leases` to those that need an immediate keepalive because another process
     /// registered their address.
-    pub fn with_reused_address<'a>(
+    pub fn displaced_leases<'a>(
         &self,
         leases: impl Iterator<Item = &'a LeaseKey>,
     ) -> Vec<LeaseKey> {
         let lessor = self.lock();
-        let reused = lessor.with_reused_address();
+        let reused = lessor.displaced_leases();
         if reused.is_empty() {
             return Vec::new();
         }
@@ -119,17 +119,17 @@ impl LessorTask {
     /// Periodically checks the leases and proposes any changes, until canceled.
     pub async fn run(self: Arc<LessorTask>, handle: Handle) {
         let mut ticks = ticks(CHECK_INTERVAL);
-        let mut last = Instant::now();
+        let mut last_check_at = Instant::now();
         let mut protections = BTreeMap::new();
-        let mut held = HashSet::new();
+        let mut delayed_leases = HashSet::new();
         loop {
             ticks.tick().await;
 
             // Poll the pause detector on every tick, since it treats a long gap between calls as a
             // pause.
             self.was_paused();
-            let elapsed = last.elapsed();
-            last = Instant::now();
+            let elapsed = last_check_at.elapsed();
+            last_check_at = Instant::now();
 
             if !handle.can_serve() {
                 self.lock().on_not_serving();
@@ -142,7 +142,7 @@ impl LessorTask {
             };
             mass_expiries.sort_by_key(|expiry| Reverse(expiry.delayed));
             self.mass_expiries.store(Arc::new(mass_expiries.clone()));
-            self.log_held_leases(&mut held, &mass_expiries);
+            self.log_delayed_leases(&mut delayed_leases, &mass_expiries);
             log_protections(&mut protections, mass_expiries);
 
             let Some(mut command) = proposed else {
@@ -206,7 +206,7 @@ impl LessorTask {
 
     /// Logs each lease when mass-expiry protection first delays its removal. `logged` holds the
     /// leases that were already delayed at the previous check.
-    fn log_held_leases(&self, logged: &mut HashSet<LeaseKey>, protections: &[MassExpiry]) {
+    fn log_delayed_leases(&self, logged: &mut HashSet<LeaseKey>, protections: &[MassExpiry]) {
         if !enabled!(Level::DEBUG) {
             return;
         }

@@ -21,7 +21,7 @@ pub(crate) async fn end_drains(keepalives: Arc<KeepaliveStreams>, collector: Arc
     let mut ticks = ticks(CHECK_INTERVAL);
     loop {
         ticks.tick().await;
-        for group in keepalives.draining() {
+        for group in keepalives.draining_groups() {
             let (service, name) = &group;
             let callers = collector.collect(slice::from_ref(service)).await;
             let is_idle = callers.is_idle(service, name);

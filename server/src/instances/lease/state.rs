@@ -25,6 +25,7 @@ pub(crate) struct LeaderTerm {
 pub(crate) struct LeaseGrant {
     pub(crate) ttl: Duration,
     pub(crate) zone: Zone,
+    /// Whether the instance is draining.
     pub(crate) leaving: bool,
     pub(crate) suspect_since: Option<Revision>,
 }
@@ -56,7 +57,7 @@ struct LeaseFlags {
     /// The revision at which the lease became suspect.
     suspect_since: Option<Revision>,
     /// The lease has been renewed since becoming suspect, and must be revived.
-    returned: bool,
+    needs_revival: bool,
     /// The leader proposed marking the lease suspect, and no keepalive has arrived since.
     suspect_pending: bool,
     /// When the lease became due for removal.
@@ -118,7 +119,7 @@ impl Lease {
             flags: None,
             next_check: NextCheck::Due,
         };
-        lease.set_flag(|flags| {
+        lease.update_flags(|flags| {
             flags.leaving = grant.leaving;
             flags.suspect_since = grant.suspect_since;
         });
@@ -129,7 +130,7 @@ impl Lease {
         self.flags.as_deref().copied().unwrap_or_default()
     }
 
-    fn set_flag(&mut self, change: impl FnOnce(&mut LeaseFlags)) {
+    fn update_flags(&mut self, change: impl FnOnce(&mut LeaseFlags)) {
         let mut flags = self.flags();
         change(&mut flags);
         match &mut self.flags {
@@ -142,7 +143,7 @@ impl Lease {
     /// Returns `true` if the lease is suspect (or proposed to be) and hasn't been renewed since.
     pub(crate) fn is_stale(&self) -> bool {
         let flags = self.flags();
-        flags.suspect_pending || (flags.suspect_since.is_some() && !flags.returned)
+        flags.suspect_pending || (flags.suspect_since.is_some() && !flags.needs_revival)
     }
 
     /// Returns `true` if the lease is suspect in the applied state.
@@ -178,7 +179,7 @@ impl Lease {
     /// Marks the lease as due for removal and returns when it first became due.
     pub(crate) fn mark_due(&mut self, now: LeaseTime) -> LeaseTime {
         let since = self.flags().due.unwrap_or(now);
-        self.set_flag(|flags| flags.due = Some(since));
+        self.update_flags(|flags| flags.due = Some(since));
         since
     }
 
@@ -210,7 +211,7 @@ impl Lease {
             self.leader_term = leader_term.number;
             self.renewed = self.renewed.max(leader_term.since);
             self.source = KeepaliveSource::NONE_IN_TERM;
-            self.set_flag(|flags| {
+            self.update_flags(|flags| {
                 flags.renew_by = None;
                 flags.proposed = None;
                 flags.due = None;
@@ -223,12 +224,12 @@ impl Lease {
         self.renewed = now;
         self.source = KeepaliveSource::via_replica(via);
         if self.flags.is_some() {
-            self.set_flag(|flags| {
+            self.update_flags(|flags| {
                 flags.renew_by = None;
                 flags.suspect_pending = false;
                 flags.due = None;
                 flags.expiring = false;
-                flags.returned = flags.suspect_since.is_some();
+                flags.needs_revival = flags.suspect_since.is_some();
                 if let Some(proposed) = &mut flags.proposed {
                     proposed.renewed = true;
                 }
@@ -242,13 +243,13 @@ impl Lease {
     /// different replica.
     pub(crate) fn require_renewal(&mut self, by: LeaseTime, via: Option<ReplicaId>) -> bool {
         let source = self.source.replica();
-        let elsewhere = via.is_some() && source.is_some() && source != via;
-        if !elsewhere {
-            self.set_flag(|flags| {
+        let is_renewed_elsewhere = via.is_some() && source.is_some() && source != via;
+        if !is_renewed_elsewhere {
+            self.update_flags(|flags| {
                 flags.renew_by = Some(flags.renew_by.map_or(by, |earlier| earlier.min(by)))
             });
         }
-        !elsewhere
+        !is_renewed_elsewhere
     }
 
     pub(crate) fn mark_proposed(&mut self, now: LeaseTime) {
@@ -256,23 +257,23 @@ impl Lease {
             at: now,
             renewed: false,
         };
-        self.set_flag(|flags| flags.proposed = Some(proposed));
+        self.update_flags(|flags| flags.proposed = Some(proposed));
     }
 
     pub(crate) fn mark_suspect(&mut self, now: LeaseTime) {
         self.mark_proposed(now);
-        self.set_flag(|flags| flags.suspect_pending = true);
+        self.update_flags(|flags| flags.suspect_pending = true);
     }
 
     pub(crate) fn mark_expiring(&mut self, now: LeaseTime) {
         self.mark_proposed(now);
-        self.set_flag(|flags| flags.expiring = true);
+        self.update_flags(|flags| flags.expiring = true);
     }
 
     pub(crate) fn on_suspected(&mut self, since: Revision) {
-        self.set_flag(|flags| {
+        self.update_flags(|flags| {
             flags.suspect_since = Some(since);
-            flags.returned = flags
+            flags.needs_revival = flags
                 .proposed
                 .take()
                 .is_some_and(|proposed| proposed.renewed);
@@ -281,20 +282,20 @@ impl Lease {
     }
 
     pub(crate) fn on_revived(&mut self) {
-        self.set_flag(|flags| {
+        self.update_flags(|flags| {
             flags.suspect_since = None;
-            flags.returned = false;
+            flags.needs_revival = false;
             flags.suspect_pending = false;
             flags.proposed = None;
         });
     }
 
     pub(crate) fn set_leaving(&mut self, leaving: bool) {
-        self.set_flag(|flags| flags.leaving = leaving);
+        self.update_flags(|flags| flags.leaving = leaving);
     }
 
     /// Returns the action to take as of `now`.
-    pub(crate) fn next(&self, now: LeaseTime, settings: &LeaseSettings) -> NextAction {
+    pub(crate) fn next_action(&self, now: LeaseTime, settings: &LeaseSettings) -> NextAction {
         let flags = self.flags();
         // Wait for an in-flight proposal to be applied, and only reevaluate the lease once `retry`
         // has elapsed.
@@ -306,7 +307,7 @@ impl Lease {
         }
 
         let (deadline, at_deadline) = match flags.suspect_since {
-            Some(_) if flags.returned => return NextAction::Revive,
+            Some(_) if flags.needs_revival => return NextAction::Revive,
             Some(since) => {
                 let expires_at = self.renewed.after(self.ttl());
                 (expires_at, NextAction::Expire(since))

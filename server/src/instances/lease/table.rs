@@ -62,7 +62,7 @@ impl LeaseTable {
         Some(lease)
     }
 
-    pub(crate) fn check_at(&mut self, key: &LeaseKey, check: LeaseTime) {
+    pub(crate) fn schedule_check(&mut self, key: &LeaseKey, check: LeaseTime) {
         let Some(lease) = self.leases.get_mut(key) else {
             return;
         };
@@ -159,7 +159,7 @@ mod tests {
         let (mut table, now) = (LeaseTable::default(), LeaseTime::default());
         table.insert(&key, Lease::new(now, LeaderTerm::default(), grant), now);
         for _ in 0..3 * STALE_CHECKS_MAX {
-            table.check_at(&key, now);
+            table.schedule_check(&key, now);
         }
         assert!(table.checks.len() <= STALE_CHECKS_MAX + 2);
         assert_eq!(table.take_check(now), Some(key));

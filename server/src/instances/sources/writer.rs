@@ -97,7 +97,7 @@ impl SourceWriter {
             service: set.service,
             ..SyncResult::default()
         };
-        let service = match convert::new_service(&result.service) {
+        let service = match convert::parse_new_service(&result.service) {
             Ok(service) => service,
             Err(invalid) => {
                 let reject = |wire| rejected_instance(&id_of(wire), &invalid);
@@ -117,9 +117,9 @@ impl SourceWriter {
         let known = set
             .known
             .filter(is_from_other_cluster)
-            .map(|known| convert::reported_service(known, at));
+            .map(|known| convert::parse_reported_service(known, at));
 
-        let mut put = self.valid_instances(&service, set.instances, &mut result.rejected);
+        let mut put = self.validate_instances(&service, set.instances, &mut result.rejected);
         if self.key.source.is_link() {
             for local in handle.registry().take_local_addresses(&service, &mut put) {
                 let reason = format!(
@@ -132,7 +132,7 @@ impl SourceWriter {
             }
         }
 
-        let complete = SyncInstances {
+        let full_set = SyncInstances {
             term: self.key.term,
             source: self.key.source.clone(),
             put,
@@ -142,7 +142,7 @@ impl SourceWriter {
             identity: self.identity.clone(),
             at,
         };
-        let chunks = handle.read(|registry| registry.difference(complete));
+        let chunks = handle.read(|registry| registry.plan_sync(full_set));
         for mut chunk in chunks.await? {
             chunk
                 .remove
@@ -190,7 +190,7 @@ impl SourceWriter {
     /// Returns `true` if the instance belongs to this source and the stream has a complete view of
     /// its namespace.
     fn may_remove(&self, service: &ServiceName, id: &InstanceId) -> bool {
-        let Some(instance) = self.registered(service, id) else {
+        let Some(instance) = self.registered_instance(service, id) else {
             return false;
         };
         instance.origin().is_some_and(|origin| {
@@ -200,7 +200,7 @@ impl SourceWriter {
         })
     }
 
-    fn registered(&self, service: &ServiceName, id: &InstanceId) -> Option<Arc<Instance>> {
+    fn registered_instance(&self, service: &ServiceName, id: &InstanceId) -> Option<Arc<Instance>> {
         let registry = self.cluster.raft.registry();
         registry
             .service(service)?
@@ -219,7 +219,7 @@ impl SourceWriter {
         if wire.keep_attributes {
             let sent = wire.instance.as_mut()?;
             let id: InstanceId = sent.id.parse().ok()?;
-            let stored = self.registered(service, &id)?;
+            let stored = self.registered_instance(service, &id)?;
 
             let status = sent.status;
             *sent = convert::instance(&stored);
@@ -231,7 +231,7 @@ impl SourceWriter {
     }
 
     /// Validates and converts `instances`, appending any rejections to `invalid`.
-    fn valid_instances(
+    fn validate_instances(
         &self,
         service: &ServiceName,
         instances: Vec<SourceInstance>,
@@ -242,13 +242,13 @@ impl SourceWriter {
             let wire = self
                 .with_attributes(service, wire)
                 .ok_or("cannot keep the attributes of an unregistered instance")?;
-            let instance =
-                convert::synced_instance(service, wire).map_err(|invalid| invalid.to_string())?;
+            let instance = convert::parse_synced_instance(service, wire)
+                .map_err(|invalid| invalid.to_string())?;
             if !ids.insert(instance.id.clone()) {
                 return Err("duplicate instance ID".to_owned());
             }
-            let too_large = self.cluster.quota_error(service, &instance.group);
-            too_large.map_or(Ok(instance), Err)
+            let quota_error = self.cluster.quota_error(service, &instance.group);
+            quota_error.map_or(Ok(instance), Err)
         };
 
         let mut valid = Vec::new();

@@ -18,7 +18,7 @@ use crate::monitor::lagging_callers::{CallerLag, lag};
 const LISTED_MAX: usize = 5;
 
 /// How long a caller may take to ack a change. Callers that poll or cache are allowed longer.
-const ALARM_AFTER: Duration = Duration::from_secs(2);
+const LAG_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// Facts about a service's callers.
 ///
@@ -36,7 +36,7 @@ pub(crate) struct CallerFacts<'a> {
 
 /// Returns a single alarm covering all lagging callers. `changes` holds each route revision and its
 /// age.
-pub(super) fn late(
+pub(super) fn lagging_alarm(
     service: &ServiceName,
     callers: &CallerFacts<'_>,
     changes: &[(u64, Duration)],
@@ -54,7 +54,7 @@ pub(super) fn late(
             "{lagging} of {} callers are using an outdated route",
             count.callers
         );
-        without_names(service, AlarmKind::CallersLagging, message)
+        summary_alarm(service, AlarmKind::CallersLagging, message)
     } else {
         let message = format!(
             "callers are using an outdated route: {}",
@@ -69,7 +69,7 @@ pub(super) fn late(
 }
 
 fn is_late(lag: Duration, confirms_within_seconds: u32) -> bool {
-    lag >= ALARM_AFTER.max(Duration::from_secs(confirms_within_seconds.into()))
+    lag >= LAG_THRESHOLD.max(Duration::from_secs(confirms_within_seconds.into()))
 }
 
 fn lagging_names(lagging: &[CallerLag<'_>]) -> String {
@@ -92,7 +92,7 @@ fn lagging_names(lagging: &[CallerLag<'_>]) -> String {
 }
 
 /// Returns a single alarm covering all callers that reject updates.
-pub(super) fn rejections(service: &ServiceName, callers: &CallerFacts<'_>) -> Option<Alarm> {
+pub(super) fn rejection_alarm(service: &ServiceName, callers: &CallerFacts<'_>) -> Option<Alarm> {
     let rejecting = callers.count.rejecting;
     if rejecting == 0 {
         return None;
@@ -111,11 +111,11 @@ pub(super) fn rejections(service: &ServiceName, callers: &CallerFacts<'_>) -> Op
                 format!("{message}; {name} reported {:?}", first.nack_message),
             )
         }
-        None => without_names(service, kind, message),
+        None => summary_alarm(service, kind, message),
     })
 }
 
-fn without_names(service: &ServiceName, kind: AlarmKind, message: String) -> Alarm {
+fn summary_alarm(service: &ServiceName, kind: AlarmKind, message: String) -> Alarm {
     Alarm {
         advice: "To list them".to_owned(),
         action: action(Verb::Status, service, ""),
@@ -144,7 +144,7 @@ mod tests {
         (callers.count.callers, callers.count.confirmed) = (3, 2);
         callers.count.add_lagging(confirms_within, 5);
         let changes = [(8, 0), (7, age), (5, 600)].map(|(at, age)| (at, Duration::from_secs(age)));
-        late(
+        lagging_alarm(
             &ServiceName::parse("catalog").unwrap(),
             &callers,
             &changes,

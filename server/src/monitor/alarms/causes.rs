@@ -61,9 +61,10 @@ fn degradation(service: &DescribeResponse, now: Timestamp) -> Option<AlarmSummar
         .map(start)
         .min()?;
 
-    // Releases share their dependencies, so if only one is failing, it is probably at fault. That
-    // only holds while traffic is split: a release with 100% is compared against requests from
-    // before the switch, and a dependency may have failed since.
+    // A service's releases share their dependencies, so when only one release is failing, that
+    // release is probably at fault. This reasoning only holds while traffic is split. A release
+    // with all the traffic is compared against requests from before the switch, and a dependency
+    // may have started failing since then.
     let is_split = service.route().weights.len() > 1;
     let has_own_cause = service.alarms.iter().any(|alarm| match alarm.kind() {
         AlarmKind::ReleaseHighErrorRate => is_split,

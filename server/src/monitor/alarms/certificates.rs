@@ -1,4 +1,6 @@
 //! Alarms for expiring certificates, invalid certificate files and plaintext connections.
+//!
+//! Times are Unix timestamps in seconds.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,13 +20,13 @@ use crate::monitor::certificates;
 /// Maximum number of client certificates to report individually.
 const LISTED_MAX: usize = 10;
 
-const DAY: u64 = 86_400;
+const DAY_SECONDS: u64 = 86_400;
 
 /// The latest Unix time that can be formatted, at the end of the year 9999.
 const TIMESTAMP_MAX: u64 = 253_402_300_799;
 
 /// How long before expiration an unrenewed certificate's alarm becomes critical.
-const CRITICAL_SECONDS: u64 = 7 * DAY;
+const CRITICAL_SECONDS: u64 = 7 * DAY_SECONDS;
 
 /// Returns the highest severity among the certificate alarms for this replica and its clients.
 pub(crate) fn highest_severity(monitor: &Monitor) -> Severity {
@@ -80,7 +82,7 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
     let certificate = loaded.certificate();
 
     let replace = format!("Replace the files in {directory}");
-    let due = |due_at: u64, expiry: u64, message: String| Alarm {
+    let renewal_alarm = |due_at: u64, expiry: u64, message: String| Alarm {
         since: Some(convert::timestamp(Timestamp::from_secs(due_at))),
         ..replica_alarm(id, expiry_alarm_kind(expiry, now), message)
     };
@@ -117,8 +119,8 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
         let message = format!("replica {id}'s certificate {expiry}");
         alarms.push(Alarm {
             advice: replace,
-            action: issue(certificate.identity.as_str()),
-            ..due(certificate.renewal_due(), certificate.not_after, message)
+            action: reissue_action(certificate.identity.as_str()),
+            ..renewal_alarm(certificate.renewal_due(), certificate.not_after, message)
         });
     }
 
@@ -130,7 +132,7 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
                 "Add a new CA to {CA_FILE} on all replicas and clients, then reissue the \
                  certificate in {directory} from it"
             ),
-            ..due(loaded.ca_renewal_due(), loaded.ca_not_after(), message)
+            ..renewal_alarm(loaded.ca_renewal_due(), loaded.ca_not_after(), message)
         });
     }
     alarms
@@ -152,8 +154,8 @@ pub(crate) fn cluster_alarms(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm>
         });
     }
 
-    alarms.extend(ca_mismatch(replicas));
-    alarms.extend(plaintext(replicas));
+    alarms.extend(ca_mismatch_alarm(replicas));
+    alarms.extend(plaintext_alarm(replicas));
     alarms
 }
 
@@ -162,7 +164,7 @@ fn client_alarm(client: &ExpiringCertificate, now: u64) -> Alarm {
     let expiry = format_expiry(client.expires_at, now);
     let build_alarm = |kind, message: String, advice: &str| Alarm {
         advice: advice.to_owned(),
-        action: issue(identity),
+        action: reissue_action(identity),
         ..alarm(kind, message)
     };
 
@@ -205,9 +207,9 @@ fn client_alarm(client: &ExpiringCertificate, now: u64) -> Alarm {
     )
 }
 
-/// Returns an alarm if replicas trust different CAs, since one could accept clients that the others
-/// reject.
-fn ca_mismatch(replicas: &[ReplicaStatus]) -> Option<Alarm> {
+/// Returns an alarm if replicas trust different CAs, since one replica could then accept clients
+/// that the others reject.
+fn ca_mismatch_alarm(replicas: &[ReplicaStatus]) -> Option<Alarm> {
     let mut cas = replicas
         .iter()
         .filter_map(|replica| Some((replica.id, &replica.certificates.as_ref()?.ca_keys)))
@@ -223,7 +225,7 @@ fn ca_mismatch(replicas: &[ReplicaStatus]) -> Option<Alarm> {
     })
 }
 
-fn plaintext(replicas: &[ReplicaStatus]) -> Option<Alarm> {
+fn plaintext_alarm(replicas: &[ReplicaStatus]) -> Option<Alarm> {
     let open = || replicas.iter().filter(|replica| replica.accepts_plaintext);
     let (advice, next) = match open().next()?.certificates {
         Some(_) => (
@@ -247,7 +249,7 @@ fn plaintext(replicas: &[ReplicaStatus]) -> Option<Alarm> {
 
 /// Returns the command to reissue a certificate, if `identity` is one that `trimtab cert` can
 /// issue.
-fn issue(identity: &str) -> Option<Action> {
+fn reissue_action(identity: &str) -> Option<Action> {
     let role = RoleMapping::builtin(&identity.into())?;
     command(issue_command(&role))
 }
@@ -260,7 +262,7 @@ fn format_expiry(at: u64, now: u64) -> String {
     let timestamp = format_rfc3339_seconds(timestamp).to_string();
     let (date, time) = timestamp.split_once('T').unwrap_or_default();
 
-    let day = match (at / DAY).checked_sub(now / DAY) {
+    let day = match (at / DAY_SECONDS).checked_sub(now / DAY_SECONDS) {
         Some(0) => "today".to_owned(),
         Some(1) => "tomorrow".to_owned(),
         _ => format!("on {date}"),
@@ -323,7 +325,7 @@ mod tests {
     #[test]
     fn alarm_becomes_critical_in_the_last_week() {
         for (days, severity) in [(8, Severity::Warning), (6, Severity::Critical)] {
-            let replicas = [replica(1, &[("dns:web.corp", NOW + days * DAY, 1)])];
+            let replicas = [replica(1, &[("dns:web.corp", NOW + days * DAY_SECONDS, 1)])];
             assert_eq!(cluster_alarms(&replicas, NOW)[0].severity(), severity);
         }
     }
@@ -331,7 +333,7 @@ mod tests {
     #[test]
     fn alarm_stays_critical_when_client_is_rejected() {
         let client = ExpiringCertificate {
-            expires_at: NOW - DAY,
+            expires_at: NOW - DAY_SECONDS,
             rejected: true,
             ..ExpiringCertificate::default()
         };
@@ -359,10 +361,10 @@ mod tests {
     #[test]
     fn formats_expiry_relative_to_today() {
         for (at, expected) in [
-            (NOW + DAY, "expires tomorrow at 01:00 UTC"),
-            (NOW + 2 * DAY, "expires on 2026-12-26 at 01:00 UTC"),
+            (NOW + DAY_SECONDS, "expires tomorrow at 01:00 UTC"),
+            (NOW + 2 * DAY_SECONDS, "expires on 2026-12-26 at 01:00 UTC"),
             (NOW - 60, "expired today at 00:59 UTC"),
-            (NOW - DAY, "expired on 2026-12-23 at 01:00 UTC"),
+            (NOW - DAY_SECONDS, "expired on 2026-12-23 at 01:00 UTC"),
             (u64::MAX, "expires on 9999-12-31 at 23:59 UTC"),
         ] {
             assert_eq!(format_expiry(at, NOW), expected);

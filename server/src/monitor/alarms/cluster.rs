@@ -5,7 +5,7 @@ use trimtab_proto::v1::{Alarm, AlarmKind, ReplicaRole, ReplicaStatus};
 use trimtab_registry::replica::ReplicaId;
 use trimtab_registry::timestamp::Timestamp;
 
-use super::replica::near_quota;
+use super::replica::quota_alarm;
 use super::{certificates, mass_expiry, replica_alarm, since};
 use crate::raft::status::ConsensusStatus;
 
@@ -26,16 +26,18 @@ pub(in crate::monitor) fn alarms(
     now: Timestamp,
 ) -> Vec<Alarm> {
     let mut alarms = Vec::new();
-    alarms.extend(no_leader(consensus, replicas));
+    alarms.extend(no_leader_alarm(consensus, replicas));
     for replica in replicas {
-        alarms.extend(out_of_service(replica).or_else(|| lagging(replica, replicas, now)));
-        alarms.extend(audit_log_failing(replica));
-        alarms.extend(disk_low(replica));
-        alarms.extend(connections_low(replica));
-        alarms.extend(broken_links(replica, replicas));
+        alarms.extend(
+            out_of_service_alarm(replica).or_else(|| lagging_alarm(replica, replicas, now)),
+        );
+        alarms.extend(audit_log_alarm(replica));
+        alarms.extend(disk_space_alarm(replica));
+        alarms.extend(connection_limit_alarm(replica));
+        alarms.extend(partial_partition_alarm(replica, replicas));
     }
 
-    alarms.extend(near_quota(consensus.snapshot_bytes));
+    alarms.extend(quota_alarm(consensus.snapshot_bytes));
     alarms.extend(mass_expiry::cluster_alarms(replicas, now));
     let sources = replicas.iter().flat_map(|replica| &replica.sources);
     alarms.extend(sources.flat_map(|source| super::sources::stale_alarms(source, now)));
@@ -52,7 +54,7 @@ pub(crate) fn self_declared_leader(replicas: &[ReplicaStatus]) -> Option<Replica
     newest.map(|replica| ReplicaId(replica.id))
 }
 
-fn no_leader(consensus: &ConsensusStatus, replicas: &[ReplicaStatus]) -> Option<Alarm> {
+fn no_leader_alarm(consensus: &ConsensusStatus, replicas: &[ReplicaStatus]) -> Option<Alarm> {
     if consensus.leader().is_some() {
         return None;
     }
@@ -75,7 +77,7 @@ fn no_leader(consensus: &ConsensusStatus, replicas: &[ReplicaStatus]) -> Option<
     Some(replica_alarm(id, AlarmKind::NoLeader, message))
 }
 
-fn out_of_service(replica: &ReplicaStatus) -> Option<Alarm> {
+fn out_of_service_alarm(replica: &ReplicaStatus) -> Option<Alarm> {
     let ReplicaStatus {
         id, error, halted, ..
     } = replica;
@@ -98,7 +100,11 @@ fn out_of_service(replica: &ReplicaStatus) -> Option<Alarm> {
     Some(replica_alarm(ReplicaId(*id), kind, message))
 }
 
-fn lagging(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now: Timestamp) -> Option<Alarm> {
+fn lagging_alarm(
+    replica: &ReplicaStatus,
+    replicas: &[ReplicaStatus],
+    now: Timestamp,
+) -> Option<Alarm> {
     let id = replica.id;
     let build_alarm = |message| replica_alarm(ReplicaId(id), AlarmKind::ReplicaLagging, message);
 
@@ -127,7 +133,7 @@ fn lagging(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now: Timestamp) 
     (lag > LAG_ALARM_ENTRIES).then(|| build_alarm(format!("replica {id} is {lag} entries behind")))
 }
 
-fn audit_log_failing(replica: &ReplicaStatus) -> Option<Alarm> {
+fn audit_log_alarm(replica: &ReplicaStatus) -> Option<Alarm> {
     let id = replica.id;
     let problem = &replica.audit_error;
     (!problem.is_empty()).then(|| {
@@ -139,7 +145,7 @@ fn audit_log_failing(replica: &ReplicaStatus) -> Option<Alarm> {
     })
 }
 
-fn disk_low(replica: &ReplicaStatus) -> Option<Alarm> {
+fn disk_space_alarm(replica: &ReplicaStatus) -> Option<Alarm> {
     let needed = DISK_ALARM_BYTES.max(replica.snapshot_bytes.saturating_mul(2));
     let free = replica.disk_free_bytes.filter(|free| *free < needed)?;
 
@@ -152,7 +158,7 @@ fn disk_low(replica: &ReplicaStatus) -> Option<Alarm> {
     })
 }
 
-fn connections_low(replica: &ReplicaStatus) -> Option<Alarm> {
+fn connection_limit_alarm(replica: &ReplicaStatus) -> Option<Alarm> {
     let id = replica.id;
     let open = replica.connections;
     let max = replica.connections_max;
@@ -171,7 +177,7 @@ fn connections_low(replica: &ReplicaStatus) -> Option<Alarm> {
 
 /// Returns an alarm for a partial partition, where `replica` can't reach peers that the local
 /// replica can.
-fn broken_links(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<Alarm> {
+fn partial_partition_alarm(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<Alarm> {
     let is_reachable = |id: &&u64| {
         replicas
             .iter()

@@ -13,7 +13,7 @@ use super::{action, alarm};
 ///
 /// A stale link eventually loses its instances. Both states use the same alarm, so it keeps firing
 /// until the link recovers or is denied.
-pub(in crate::monitor) fn broken(
+pub(in crate::monitor) fn unavailable_alarm(
     view: &ServiceView,
     link: &SourceName,
     stale_sources: &[SourceStatus],

@@ -13,7 +13,7 @@ use trimtab_registry::view::ServiceView;
 use super::{alarm, since};
 
 /// Returns an alarm if `group` has suspect instances.
-pub(super) fn suspect(view: &ServiceView, group: &GroupStatus) -> Option<Alarm> {
+pub(super) fn suspect_alarm(view: &ServiceView, group: &GroupStatus) -> Option<Alarm> {
     if group.suspect == 0 {
         return None;
     }
@@ -36,7 +36,7 @@ pub(super) fn suspect(view: &ServiceView, group: &GroupStatus) -> Option<Alarm> 
     })
 }
 
-pub(super) fn too_small(small: &TooFewReady) -> Alarm {
+pub(super) fn too_few_ready_alarm(small: &TooFewReady) -> Alarm {
     Alarm {
         group: small.group.to_string(),
         advice: format!("Scale up {}", small.group),
@@ -47,7 +47,7 @@ pub(super) fn too_small(small: &TooFewReady) -> Alarm {
 /// Returns an alarm if the group with 100% of traffic lost more than a quarter of its capacity.
 ///
 /// `loss` holds the previous capacity and the time since it dropped.
-pub(super) fn lost_capacity(
+pub(super) fn capacity_loss_alarm(
     groups: &[GroupStatus],
     loss: Option<(u64, Duration)>,
     now: Timestamp,
@@ -75,7 +75,7 @@ pub(super) fn lost_capacity(
     })
 }
 
-pub(super) fn contested_id(id: &InstanceId, registrations: usize) -> Alarm {
+pub(super) fn contested_id_alarm(id: &InstanceId, registrations: usize) -> Alarm {
     let message =
         format!("instance ID {id} was registered {registrations} times in the last minute");
     Alarm {
@@ -98,7 +98,7 @@ mod tests {
             ..GroupStatus::default()
         };
         let loss = Some((1_000, Duration::from_secs(40)));
-        let alarm = |group| lost_capacity(&[group], loss, Timestamp::from_millis(100_000));
+        let alarm = |group| capacity_loss_alarm(&[group], loss, Timestamp::from_millis(100_000));
         let raised = alarm(group(300, 0)).expect("an alarm");
         assert_eq!(
             raised.to_string(),
@@ -108,7 +108,7 @@ mod tests {
         assert_eq!(alarm(group(800, 0)), None);
         assert_eq!(alarm(group(300, 2)), None);
         assert_eq!(
-            lost_capacity(&[group(300, 0)], None, Timestamp::UNIX_EPOCH),
+            capacity_loss_alarm(&[group(300, 0)], None, Timestamp::UNIX_EPOCH),
             None
         );
     }

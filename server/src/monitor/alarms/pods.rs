@@ -27,7 +27,7 @@ pub(super) fn adjust(
         view.instances.is_empty() && load.groups.values().all(|load| load.requests == 0);
     for existing in alarms.iter_mut() {
         match existing.kind() {
-            AlarmKind::ServiceDown if is_deleted => *existing = without_pods(view),
+            AlarmKind::ServiceDown if is_deleted => *existing = no_pods_alarm(view),
             AlarmKind::HighErrorRate if stored.updated_groups.contains(&existing.group) => {
                 advise_undo(existing, view)
             }
@@ -36,11 +36,11 @@ pub(super) fn adjust(
         }
     }
 
-    alarms.extend(bypass(view));
-    alarms.extend(rolling_updates(view));
+    alarms.extend(bypass_alarm(view));
+    alarms.extend(rolling_update_alarms(view));
 }
 
-fn without_pods(view: &ServiceView) -> Alarm {
+fn no_pods_alarm(view: &ServiceView) -> Alarm {
     let service = &view.service;
     Alarm {
         advice: "Start its Pods or, if the service was deleted, remove it".to_owned(),
@@ -100,7 +100,7 @@ fn advise_undo(existing: &mut Alarm, view: &ServiceView) {
     }
 }
 
-fn bypass(view: &ServiceView) -> Option<Alarm> {
+fn bypass_alarm(view: &ServiceView) -> Option<Alarm> {
     let message = view.instances.iter().find_map(|instance| {
         let from = &instance.origin()?.from;
         let name = quoted(instance.metadata().get(BYPASS_KEY)?);
@@ -121,7 +121,7 @@ fn bypass(view: &ServiceView) -> Option<Alarm> {
     })
 }
 
-fn rolling_updates(view: &ServiceView) -> impl Iterator<Item = Alarm> {
+fn rolling_update_alarms(view: &ServiceView) -> impl Iterator<Item = Alarm> {
     let mut templates = BTreeMap::<_, BTreeSet<String>>::new();
     for instance in view
         .instances

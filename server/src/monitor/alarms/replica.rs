@@ -22,14 +22,14 @@ const BLOCKED_THRESHOLD: Duration = Duration::from_secs(2);
 /// it.
 pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
     let mut alarms = Vec::new();
-    alarms.extend(diverged(&monitor.cluster.raft.status().borrow()));
-    alarms.extend(state_diverged(monitor));
+    alarms.extend(logs_diverged_alarm(&monitor.cluster.raft.status().borrow()));
+    alarms.extend(state_diverged_alarm(monitor));
     alarms.extend(other_clusters::alarm(monitor));
-    alarms.extend(overloaded(monitor));
-    alarms.extend(disk_slow(monitor));
+    alarms.extend(overload_alarm(monitor));
+    alarms.extend(slow_disk_alarm(monitor));
     alarms.extend(monitor.instances.imported.lock().alarm.clone());
-    alarms.extend(webhook_failing(monitor));
-    alarms.extend(failing_tasks(monitor));
+    alarms.extend(webhook_alarm(monitor));
+    alarms.extend(task_failure_alarms(monitor));
     alarms.extend(certificates::file_alarms(monitor));
     alarms
 }
@@ -38,22 +38,22 @@ pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
 pub(in crate::monitor) fn for_services(monitor: &Monitor, possibly_stale: bool) -> Vec<Alarm> {
     let consensus = monitor.cluster.raft.status().borrow().clone();
     let alarms = [
-        possibly_stale.then(|| stale(monitor.cluster.id)),
-        diverged(&consensus),
-        state_diverged(monitor),
+        possibly_stale.then(|| no_leader_alarm(monitor.cluster.id)),
+        logs_diverged_alarm(&consensus),
+        state_diverged_alarm(monitor),
         other_clusters::alarm(monitor),
-        overloaded(monitor),
-        disk_slow(monitor),
-        near_quota(consensus.snapshot_bytes),
+        overload_alarm(monitor),
+        slow_disk_alarm(monitor),
+        quota_alarm(consensus.snapshot_bytes),
     ];
     alarms
         .into_iter()
         .flatten()
-        .chain(failing_tasks(monitor))
+        .chain(task_failure_alarms(monitor))
         .collect()
 }
 
-fn stale(id: ReplicaId) -> Alarm {
+fn no_leader_alarm(id: ReplicaId) -> Alarm {
     let message = format!(
         "replica {id} has no leader, so writes are unavailable and this status may be stale"
     );
@@ -64,7 +64,7 @@ fn stale(id: ReplicaId) -> Alarm {
     }
 }
 
-fn diverged(consensus: &ConsensusStatus) -> Option<Alarm> {
+fn logs_diverged_alarm(consensus: &ConsensusStatus) -> Option<Alarm> {
     let id = consensus.id;
     let other = consensus.contradicted_by?;
 
@@ -79,7 +79,7 @@ fn diverged(consensus: &ConsensusStatus) -> Option<Alarm> {
     })
 }
 
-fn state_diverged(monitor: &Monitor) -> Option<Alarm> {
+fn state_diverged_alarm(monitor: &Monitor) -> Option<Alarm> {
     let id = monitor.cluster.id;
     let other = *monitor.cluster.diverged_peers.lock().first()?;
 
@@ -95,7 +95,7 @@ fn state_diverged(monitor: &Monitor) -> Option<Alarm> {
     })
 }
 
-fn disk_slow(monitor: &Monitor) -> Option<Alarm> {
+fn slow_disk_alarm(monitor: &Monitor) -> Option<Alarm> {
     let id = monitor.cluster.id;
     let handle = &monitor.cluster.raft;
     let blocked = handle.since_last_round();
@@ -107,7 +107,7 @@ fn disk_slow(monitor: &Monitor) -> Option<Alarm> {
     let mut message = if blocked >= BLOCKED_THRESHOLD && !has_other_cause() {
         format!("replica {id} has been blocked on disk I/O for {blocked:.0?}")
     } else {
-        let took = handle.sync_times().slowness(Instant::now())?;
+        let took = handle.sync_times().worst_latency_if_slow(Instant::now())?;
         format!("replica {id} has a slow disk: fsync took up to {took:.1?} in the last minute")
     };
     if !handle.can_serve() {
@@ -120,7 +120,7 @@ fn disk_slow(monitor: &Monitor) -> Option<Alarm> {
     })
 }
 
-fn webhook_failing(monitor: &Monitor) -> Option<Alarm> {
+fn webhook_alarm(monitor: &Monitor) -> Option<Alarm> {
     let id = monitor.cluster.id;
     let error = monitor.webhook.as_ref()?.failure()?;
 
@@ -132,7 +132,7 @@ fn webhook_failing(monitor: &Monitor) -> Option<Alarm> {
     })
 }
 
-fn failing_tasks(monitor: &Monitor) -> impl Iterator<Item = Alarm> {
+fn task_failure_alarms(monitor: &Monitor) -> impl Iterator<Item = Alarm> {
     let id = monitor.cluster.id;
     monitor
         .task_failures
@@ -150,7 +150,7 @@ fn failing_tasks(monitor: &Monitor) -> impl Iterator<Item = Alarm> {
         })
 }
 
-fn overloaded(monitor: &Monitor) -> Option<Alarm> {
+fn overload_alarm(monitor: &Monitor) -> Option<Alarm> {
     let id = monitor.cluster.id;
     (*monitor.net.admission.pressure.borrow() >= MemoryPressure::High).then(|| {
         let message = format!("replica {id} is near its memory limit and is rejecting new callers");
@@ -163,7 +163,7 @@ fn overloaded(monitor: &Monitor) -> Option<Alarm> {
 }
 
 /// Returns an alarm if the snapshot size is approaching the quota.
-pub(super) fn near_quota(snapshot_bytes: u64) -> Option<Alarm> {
+pub(super) fn quota_alarm(snapshot_bytes: u64) -> Option<Alarm> {
     let percent = snapshot_bytes * 100 / QUOTA_BYTES;
     (percent >= QUOTA_ALARM_PERCENT).then(|| {
         let message = format!(
@@ -185,8 +185,8 @@ mod tests {
 
     #[test]
     fn size_alarm_fires_at_80_percent() {
-        assert_eq!(near_quota(QUOTA_BYTES / 100 * 79), None);
-        let raised = near_quota(QUOTA_BYTES / 100 * 81).expect("an alarm");
+        assert_eq!(quota_alarm(QUOTA_BYTES / 100 * 79), None);
+        let raised = quota_alarm(QUOTA_BYTES / 100 * 81).expect("an alarm");
         assert_eq!(raised.action, command("trimtab forget --unused-for 30d"));
     }
 }

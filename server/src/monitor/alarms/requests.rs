@@ -74,25 +74,26 @@ pub(super) fn shares(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
         .groups
         .keys()
         .filter(|called| called.is_some())
-        .map(|called| load.by_weight(called, Load::independent_requests))
+        .map(|called| load.count_routed_by_weight(called, Load::independent_requests))
         .fold(0, u64::saturating_add);
     if total == 0 {
         return Vec::new();
     }
 
     let shares = view.groups.iter().filter_map(|(group, _)| {
-        let requests = load.by_weight(&Some(group.clone()), Load::independent_requests);
+        let requests =
+            load.count_routed_by_weight(&Some(group.clone()), Load::independent_requests);
         let intended = f64::from(view.route.weights.get(group)) / f64::from(WHOLE);
-        let seen = requests as f64 / total as f64;
-        let has_too_many =
-            seen > 2.0 * intended + SHARE_TOLERANCE && !is_within_noise(requests, total, intended);
+        let observed = requests as f64 / total as f64;
+        let has_too_many = observed > 2.0 * intended + SHARE_TOLERANCE
+            && !is_within_noise(requests, total, intended);
         if !has_too_many && !misses_share(requests, total, intended) {
             return None;
         }
 
         let message = format!(
             "{group} is receiving {} of traffic but has a weight of {}",
-            percent(seen),
+            percent(observed),
             percent(intended)
         );
         Some(Alarm {

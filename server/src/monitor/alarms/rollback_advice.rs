@@ -43,7 +43,7 @@ pub(super) fn adjust(alarm: &mut Alarm, service: &ServiceName, stored: &StoredSt
             alarm.action = action(Verb::RolloutStatus, service, "");
         }
         None => match stored
-            .revocable
+            .rollback_candidates
             .iter()
             .find(|(name, _)| name.as_str() == group)
         {

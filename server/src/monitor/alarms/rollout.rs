@@ -98,7 +98,7 @@ pub(in crate::monitor) fn alarms(
 }
 
 /// Returns an alarm if the metrics scraped during analysis show traffic bypassing the weights.
-pub(in crate::monitor) fn bypass(rollout: &Rollout, service: &Service) -> Option<Alarm> {
+pub(in crate::monitor) fn bypass_alarm(rollout: &Rollout, service: &Service) -> Option<Alarm> {
     if !rollout.is_under_analysis() {
         return None;
     }

@@ -6,22 +6,22 @@ use trimtab_registry::destination::Level;
 use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::notice::Verb;
-use trimtab_registry::route::{Route, shares};
+use trimtab_registry::route::{Route, format_weights};
 use trimtab_registry::view::ServiceView;
 
 use super::{action, alarm, command};
 use crate::callers::views::fallback::{Coverage, CoveredGroup};
 
 /// Builds the alarm for a restored route that is older than the one `reported` by instances.
-pub(super) fn outdated(view: &ServiceView, reported: &Route) -> Alarm {
+pub(super) fn outdated_alarm(view: &ServiceView, reported: &Route) -> Alarm {
     let message = format!(
         "route {} was restored from a snapshot, but instances report the newer route {}",
-        shares(&view.route.weights),
-        shares(&reported.weights),
+        format_weights(&view.route.weights),
+        format_weights(&reported.weights),
     );
     Alarm {
         advice: "To adopt the newer route".to_owned(),
-        action: reroute(view),
+        action: reroute_action(view),
         ..alarm(AlarmKind::RouteOutdated, message)
     }
 }
@@ -101,11 +101,11 @@ impl<'a> RouteGap<'a> {
 
     /// Builds the alarm for a missing group that contains the drained `instance`.
     fn drained_alarm(&self, instance: &Instance) -> Alarm {
-        let missing = names(&self.missing);
+        let missing = join_names(&self.missing);
         let effect = if self.serving.is_empty() {
             self.outage_text()
         } else {
-            format!("its traffic is going to {}", names(&self.serving))
+            format!("its traffic is going to {}", join_names(&self.serving))
         };
         let cause = drain_cause(instance);
 
@@ -118,7 +118,7 @@ impl<'a> RouteGap<'a> {
     fn fallback_route_alarm(&self) -> Alarm {
         let moved = self.moved_text();
         let message = format!("{moved}, following the latest route reported by instances");
-        self.build_alarm(message, "To adopt that route", reroute(self.view))
+        self.build_alarm(message, "To adopt that route", reroute_action(self.view))
     }
 
     /// Builds the alarm for a failover to another region.
@@ -129,11 +129,11 @@ impl<'a> RouteGap<'a> {
 
     /// Builds the alarm for traffic that has nowhere to go.
     fn no_destination_alarm(&self) -> Alarm {
-        let missing = names(&self.missing);
+        let missing = join_names(&self.missing);
         let outage = self.outage_text();
         let start = self.start_advice();
 
-        let Some(switch) = switch(self.view, self.coverage) else {
+        let Some(switch) = switch_action(self.view, self.coverage) else {
             let cause = outage_cause(self.coverage, &missing);
             return self.build_alarm(format!("{outage}: {cause}"), &start, None);
         };
@@ -147,12 +147,12 @@ impl<'a> RouteGap<'a> {
     /// Builds the alarm for traffic that can only go to suspect instances.
     fn only_suspect_alarm(&self) -> Alarm {
         let service = &self.view.service;
-        let serving = names(&self.serving);
+        let serving = join_names(&self.serving);
         let message = format!(
             "requests to {service} may fail: only suspect instances are available in {serving}"
         );
 
-        let switch = switch(self.view, self.coverage);
+        let switch = switch_action(self.view, self.coverage);
         let mut advice = format!("Check the instances in {serving} and their network");
         if switch.is_some() {
             advice.push_str(". If they are gone");
@@ -165,23 +165,23 @@ impl<'a> RouteGap<'a> {
         // Don't suggest a switch while several groups are serving, because it would discard their
         // split.
         let switch = if self.serving.len() == 1 {
-            switch(self.view, self.coverage)
+            switch_action(self.view, self.coverage)
         } else {
             None
         };
 
-        let serving = names(&self.serving);
+        let serving = join_names(&self.serving);
         self.missing
             .iter()
             .filter(|group| group.weight == 0)
-            .map(|group| replaced_group(group, &serving, switch.clone()))
+            .map(|group| replaced_group_alarm(group, &serving, switch.clone()))
             .collect()
     }
 
     /// Builds the alarm for traffic falling back to local groups that have no weight.
     fn fallback_group_alarm(&self) -> Alarm {
         // The serving groups are ready, so a switch is only ruled out if they are retiring.
-        let Some(switch) = switch(self.view, self.coverage) else {
+        let Some(switch) = switch_action(self.view, self.coverage) else {
             let message = format!("{}, which is being torn down", self.moved_text());
             return self.build_alarm(message, &self.start_advice(), None);
         };
@@ -193,8 +193,8 @@ impl<'a> RouteGap<'a> {
         }
 
         let service = &self.view.service;
-        let missing = names(&self.missing);
-        let serving = names(&self.serving);
+        let missing = join_names(&self.missing);
+        let serving = join_names(&self.serving);
         let message = format!(
             "no ready instances in {missing}: xDS and DNS clients of {service} are using {serving}"
         );
@@ -240,13 +240,13 @@ impl<'a> RouteGap<'a> {
 
     fn moved_text(&self) -> String {
         let service = &self.view.service;
-        let missing = names(&self.missing);
-        let serving = names(&self.serving);
+        let missing = join_names(&self.missing);
+        let serving = join_names(&self.serving);
         format!("no ready instances in {missing}: all {service} traffic is going to {serving}")
     }
 
     fn start_advice(&self) -> String {
-        format!("Start instances of {}", names(&self.missing))
+        format!("Start instances of {}", join_names(&self.missing))
     }
 }
 
@@ -267,7 +267,7 @@ fn outage_cause(coverage: &Coverage<'_>, lost: &str) -> String {
         .filter(is_ready)
         .filter(|group| !group.name.is_remote())
         .collect();
-    match names(&unused).as_str() {
+    match join_names(&unused).as_str() {
         "" => "no ready instances".to_owned(),
         unused => {
             format!("no ready instances in {lost}, and {unused} was rolled back or torn down")
@@ -276,7 +276,7 @@ fn outage_cause(coverage: &Coverage<'_>, lost: &str) -> String {
 }
 
 /// Returns alarms for rules that have no fallback and target a group with no ready instances.
-pub(super) fn failing_rules(view: &ServiceView) -> Vec<Alarm> {
+pub(super) fn failing_rule_alarms(view: &ServiceView) -> Vec<Alarm> {
     let rules = &view.effective_route().rules;
     let failing = view.groups.iter().filter_map(|(group, _)| {
         let rule = rules
@@ -303,7 +303,7 @@ pub(super) fn failing_rules(view: &ServiceView) -> Vec<Alarm> {
 }
 
 /// Builds the alarm for a service that has callers but no route yet.
-pub(in crate::monitor) fn never_ready(service: &str) -> Alarm {
+pub(in crate::monitor) fn never_ready_alarm(service: &str) -> Alarm {
     let message =
         format!("all requests to {service} are failing: no instance has become ready yet");
     Alarm {
@@ -313,7 +313,7 @@ pub(in crate::monitor) fn never_ready(service: &str) -> Alarm {
 }
 
 /// Builds the alarm for a group whose traffic has moved to the weighted groups named in `used`.
-fn replaced_group(group: &CoveredGroup<'_>, used: &str, switch: Option<Action>) -> Alarm {
+fn replaced_group_alarm(group: &CoveredGroup<'_>, used: &str, switch: Option<Action>) -> Alarm {
     let name = group.name;
     let message = format!("no ready instances in {name}: its traffic is going to {used}");
     let or = if switch.is_some() {
@@ -330,7 +330,7 @@ fn replaced_group(group: &CoveredGroup<'_>, used: &str, switch: Option<Action>) 
 }
 
 /// Returns an action that sends all traffic to a ready group, or `None` if no group is eligible.
-fn switch(view: &ServiceView, coverage: &Coverage<'_>) -> Option<Action> {
+fn switch_action(view: &ServiceView, coverage: &Coverage<'_>) -> Option<Action> {
     let mut candidates = coverage.groups.iter().filter(is_ready).filter(|group| {
         !matches!(
             group.state,
@@ -344,11 +344,11 @@ fn switch(view: &ServiceView, coverage: &Coverage<'_>) -> Option<Action> {
         (only, None) => action(Verb::Switch, &view.service, only.name.as_str()),
         // With several candidates, suggest `trimtab reroute`, which lists them for the operator to
         // choose from.
-        (_, Some(_)) => reroute(view),
+        (_, Some(_)) => reroute_action(view),
     }
 }
 
-fn reroute(view: &ServiceView) -> Option<Action> {
+fn reroute_action(view: &ServiceView) -> Option<Action> {
     command(format!("trimtab reroute {}", view.service))
 }
 
@@ -365,7 +365,7 @@ fn first_drained<'a>(view: &'a ServiceView, groups: &[&CoveredGroup<'_>]) -> Opt
     Some(drained)
 }
 
-fn names(groups: &[&CoveredGroup<'_>]) -> String {
+fn join_names(groups: &[&CoveredGroup<'_>]) -> String {
     let names: Vec<&str> = groups.iter().map(|group| group.name.as_str()).collect();
     names.join(", ")
 }

@@ -36,7 +36,7 @@ pub(in crate::monitor) fn alarms(
     // Observed traffic only reflects the weights if callers can follow the route and the load
     // window starts after the latest route change.
     let follows_route = alarms.is_empty() && !is_gone;
-    let is_settled = follows_route && details.settles_within.is_zero();
+    let is_settled = follows_route && details.time_until_settled.is_zero();
 
     add_uncertain_route(&mut alarms, view, stored);
     add_failing_requests(&mut alarms, view, load, details, is_settled);
@@ -54,10 +54,10 @@ pub(in crate::monitor) fn alarms(
 
     alarms.extend(stored.bypass_alarm.clone());
     if !is_gone {
-        alarms.extend(route::failing_rules(view));
+        alarms.extend(route::failing_rule_alarms(view));
     }
-    alarms.extend(callers::rejections(service, callers));
-    alarms.extend(callers::late(
+    alarms.extend(callers::rejection_alarm(service, callers));
+    alarms.extend(callers::lagging_alarm(
         service,
         callers,
         &stored.changes,
@@ -70,10 +70,10 @@ pub(in crate::monitor) fn alarms(
 fn add_uncertain_route(alarms: &mut Vec<Alarm>, view: &ServiceView, stored: &StoredState) {
     // List an outdated route first, since it may be causing the other route alarms.
     if let Some(reported) = &stored.reported_route {
-        alarms.insert(0, route::outdated(view, reported));
+        alarms.insert(0, route::outdated_alarm(view, reported));
     }
     if stored.is_route_guessed {
-        alarms.extend(sources::guessed_route(view));
+        alarms.extend(sources::guessed_route_alarm(view));
     }
 }
 
@@ -106,10 +106,10 @@ fn add_registration_problems(alarms: &mut Vec<Alarm>, details: &ServiceDetails) 
     for expiry in &details.mass_expiries {
         alarms.push(mass_expiry::service_alarm(expiry, details.now));
     }
-    alarms.extend(stored.too_small.iter().map(instances::too_small));
+    alarms.extend(stored.too_small.iter().map(instances::too_few_ready_alarm));
     alarms.extend(address_conflicts::alarms(&stored.conflicts, &stored.claims));
     for (id, registrations) in &details.contested_ids {
-        alarms.push(instances::contested_id(id, *registrations));
+        alarms.push(instances::contested_id_alarm(id, *registrations));
     }
 }
 
@@ -121,9 +121,13 @@ fn add_lost_instances(
     details: &ServiceDetails,
 ) {
     for group in groups {
-        alarms.extend(instances::suspect(view, group));
+        alarms.extend(instances::suspect_alarm(view, group));
     }
-    alarms.extend(instances::lost_capacity(groups, details.loss, details.now));
+    alarms.extend(instances::capacity_loss_alarm(
+        groups,
+        details.loss,
+        details.now,
+    ));
 }
 
 /// Adjusts the other alarms when the whole service has a high error rate.

@@ -151,7 +151,7 @@ pub(in crate::monitor) fn service_alarms(
     alarms
 }
 
-pub(super) fn guessed_route(view: &ServiceView) -> Option<Alarm> {
+pub(super) fn guessed_route_alarm(view: &ServiceView) -> Option<Alarm> {
     let group = view.route.weights.only()?;
     let message = format!(
         "the route is a guess: {group} got all traffic because it has the oldest ready instance"

@@ -33,14 +33,16 @@ pub(in crate::monitor) fn add(
         let in_flight = facts.callers.in_flight(&view.service, group);
         let requests = in_flight.iter().map(|(_, requests)| *requests);
         status.in_flight = requests.fold(0, u64::saturating_add);
-        if let Some(table) = load.tables.get(&Some(group.clone())) {
+        if let Some(table) = load.method_tables.get(&Some(group.clone())) {
             status.statuses = table.statuses(|outcome| outcome != Outcome::Success);
             status.statuses.truncate(STATUSES_MAX);
         }
     }
 
     let instances = view.instances.iter();
-    description.instances = instances.map(|instance| detail(instance, load)).collect();
+    description.instances = instances
+        .map(|instance| describe_instance(instance, load))
+        .collect();
     description.drained.clone_from(&details.stored.drained);
 
     let callers: Vec<&CallerAck> = facts.callers.callers_of(&view.service).collect();
@@ -91,7 +93,7 @@ fn third_party_caller(caller: &CallerAck, part_of: String) -> ThirdPartyCaller {
     }
 }
 
-fn detail(instance: &Instance, load: &ServiceLoad) -> InstanceDetail {
+fn describe_instance(instance: &Instance, load: &ServiceLoad) -> InstanceDetail {
     let group_instances = load.instances.get(instance.group());
     let faults = group_instances.and_then(|instances| instances.get(instance.id()));
     let has_lease = instance.origin().is_none();

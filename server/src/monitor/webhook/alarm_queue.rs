@@ -69,8 +69,9 @@ impl AlarmQueue {
             // outage.
             AlarmKind::FailoverUnavailable => true,
             // A canary is watched by its rollout or deploy script, so only notify once the release
-            // has all the traffic. Ignore the weight on resolution, since that usually follows a
-            // rollback.
+            // has all the traffic. The alarm usually resolves after a rollback has removed that
+            // traffic, so send the resolved event whenever there was a firing event, regardless of
+            // weight.
             AlarmKind::ReleaseHighErrorRate | AlarmKind::ReleaseHighLatency => match changed.change
             {
                 Change::Resolved => self.is_firing(&subject),
@@ -104,7 +105,7 @@ impl AlarmQueue {
         }
     }
 
-    /// Dequeues the next due event for each subject that isn't `busy`.
+    /// Dequeues the next due event for each subject that isn't `busy_subjects`.
     ///
     /// `current` holds the alarms firing at `status_at`, and is used to send each alarm's latest
     /// text.
@@ -112,20 +113,20 @@ impl AlarmQueue {
         &mut self,
         status_at: Timestamp,
         current: impl Iterator<Item = &'a Alarm> + Clone,
-        busy: &BTreeSet<String>,
+        busy_subjects: &BTreeSet<String>,
     ) -> Vec<Event> {
         self.inherited.retain(|_, until| status_at < *until);
         let oldest: Vec<(String, AlarmChange)> = self
             .waiting
             .iter()
-            .filter(|(subject, _)| !busy.contains(*subject))
+            .filter(|(subject, _)| !busy_subjects.contains(*subject))
             .filter_map(|(subject, queue)| Some((subject.clone(), queue.front()?.clone())))
             .collect();
 
         let mut events = Vec::new();
         for (subject, mut changed) in oldest {
             if changed.change != Change::Resolved {
-                changed.alarm = newest(changed.alarm, current.clone());
+                changed.alarm = current_version(changed.alarm, current.clone());
             }
 
             let decision = if self.is_inhibited(&changed, current.clone()) {
@@ -137,7 +138,7 @@ impl AlarmQueue {
             let queue = self.waiting.entry(subject.clone()).or_default();
             if decision == Decision::Send {
                 queue.pop_front();
-                events.push(self.record(subject, changed, current.clone()));
+                events.push(self.mark_sent(subject, changed, current.clone()));
             } else if decision == Decision::Suppress && queue.len() >= 2 {
                 // Keep an inherited alarm's resolved event, because the previous leader may have
                 // reported it as firing.
@@ -222,7 +223,8 @@ impl AlarmQueue {
             return Decision::Suppress;
         }
 
-        // The cause may be about to be sent, so hold the symptom until that is decided.
+        // The cause's event is still queued. Hold the symptom until it's known whether that event
+        // will be sent.
         let mut oldest = self.waiting.values().filter_map(VecDeque::front);
         if oldest
             .any(|other| is_cause(&other.alarm) && status_at.abs_diff(other.at) < SYMPTOM_GRACE)
@@ -233,12 +235,14 @@ impl AlarmQueue {
         // No notification covers this alarm now. If it was suppressed earlier, give it time to
         // resolve before sending it separately.
         match self.suppressed.get(subject) {
-            Some(covered) if status_at.abs_diff(*covered) < SYMPTOM_GRACE => Decision::Suppress,
+            Some(cause_seen_at) if status_at.abs_diff(*cause_seen_at) < SYMPTOM_GRACE => {
+                Decision::Suppress
+            }
             _ => Decision::Send,
         }
     }
 
-    fn record<'a>(
+    fn mark_sent<'a>(
         &mut self,
         subject: String,
         changed: AlarmChange,
@@ -258,7 +262,7 @@ impl AlarmQueue {
 }
 
 /// Returns the current version of `alarm`, or `alarm` itself if it has resolved.
-fn newest<'a>(alarm: Alarm, current: impl Iterator<Item = &'a Alarm>) -> Alarm {
+fn current_version<'a>(alarm: Alarm, current: impl Iterator<Item = &'a Alarm>) -> Alarm {
     let key = AlarmKey::new(&alarm);
     let mut service_alarms = current.filter(|other| other.service == alarm.service);
     service_alarms

@@ -33,7 +33,7 @@ impl Event {
         rollout: &Rollout,
         change: &Notification,
     ) -> Event {
-        let (kind, phrase) = kind_and_phrase(change);
+        let (kind, phrase) = event_kind_and_phrase(change);
         let canaries: Vec<String> = rollout
             .canaries
             .iter()
@@ -68,7 +68,7 @@ impl Event {
 }
 
 /// Returns the event type for a rollout notification and the verb phrase for its text.
-fn kind_and_phrase(change: &Notification) -> (&'static str, String) {
+fn event_kind_and_phrase(change: &Notification) -> (&'static str, String) {
     let share = percent(change.share);
     match change.kind {
         NotificationKind::Started => ("rollout.started", "has started".to_owned()),

@@ -31,6 +31,13 @@ const KEY_BYTES_MIN: usize = 24;
 /// How long a failed request or dropped event is reported, unless it is cleared sooner.
 const FAILURE_RETENTION: Duration = Duration::from_secs(60 * 60);
 
+/// Statuses with which a receiver rejects the payload itself.
+const PERMANENT_STATUSES: [StatusCode; 3] = [
+    StatusCode::BAD_REQUEST,
+    StatusCode::PAYLOAD_TOO_LARGE,
+    StatusCode::UNPROCESSABLE_ENTITY,
+];
+
 /// Webhook configuration.
 #[derive(Clone, Debug, Default)]
 pub struct WebhookSettings {
@@ -69,7 +76,7 @@ pub(crate) struct Message {
 pub struct Sender {
     url_file: PathBuf,
     settings: WebhookSettings,
-    requests: Semaphore,
+    request_permits: Semaphore,
     /// The latest request's failure, or `None` if it succeeded.
     last_failure: Mutex<Option<Failure>>,
     /// The most recently dropped event. Only a successful test event clears this.
@@ -114,7 +121,7 @@ pub enum WebhookError {
 impl WebhookError {
     /// Returns `true` if the receiver rejected the payload itself, so retrying can't succeed.
     pub(crate) fn is_permanent(&self) -> bool {
-        matches!(self, Self::Status { status, .. } if matches!(status.as_u16(), 400 | 413 | 422))
+        matches!(self, Self::Status { status, .. } if PERMANENT_STATUSES.contains(status))
     }
 
     /// Returns the retry delay that the receiver requested, if any.
@@ -139,13 +146,13 @@ impl Sender {
         let sender = Sender {
             url_file,
             settings,
-            requests: Semaphore::new(REQUESTS_MAX),
+            request_permits: Semaphore::new(REQUESTS_MAX),
             last_failure: Mutex::default(),
             last_drop: Mutex::default(),
             failures: Counter::default(),
         };
         // Build a throwaway request, which reads and validates every file.
-        sender.request("", "").await?;
+        sender.build_request("", "").await?;
         Ok(Some(sender))
     }
 
@@ -186,8 +193,8 @@ impl Sender {
     /// hour.
     pub(crate) fn failure(&self) -> Option<String> {
         let failure = self.last_failure.lock().clone();
-        let loss = self.last_drop.lock().clone();
-        let newest = failure.max(loss)?;
+        let dropped = self.last_drop.lock().clone();
+        let newest = failure.max(dropped)?;
         (newest.at.elapsed() < FAILURE_RETENTION).then_some(newest.reason)
     }
 
@@ -214,8 +221,8 @@ impl Sender {
     }
 
     async fn post(&self, id: &str, body: &str) -> Result<(), WebhookError> {
-        let _permit = self.requests.acquire().await;
-        let request = self.request(id, body).await?;
+        let _permit = self.request_permits.acquire().await;
+        let request = self.build_request(id, body).await?;
         let response = timeout(TIMEOUT, http_client::send(request))
             .await
             .map_err(request_error)?
@@ -233,7 +240,7 @@ impl Sender {
         }
     }
 
-    async fn request(&self, id: &str, body: &str) -> Result<Request<String>, WebhookError> {
+    async fn build_request(&self, id: &str, body: &str) -> Result<Request<String>, WebhookError> {
         let url = read_url(&self.url_file).await?;
         let timestamp = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let mut request = Request::post(url)
@@ -258,7 +265,7 @@ impl Sender {
 }
 
 async fn read_url(path: &Path) -> Result<Uri, WebhookError> {
-    match read(path).await?.parse::<Uri>() {
+    match read_trimmed(path).await?.parse::<Uri>() {
         Ok(url) if is_valid_url(&url) => Ok(url),
         _ => Err(WebhookError::Url(path.to_owned())),
     }
@@ -272,14 +279,14 @@ fn is_valid_url(url: &Uri) -> bool {
 }
 
 async fn read_authorization(path: &Path) -> Result<HeaderValue, WebhookError> {
-    match HeaderValue::try_from(read(path).await?) {
+    match HeaderValue::try_from(read_trimmed(path).await?) {
         Ok(value) if !value.is_empty() => Ok(value),
         _ => Err(WebhookError::Authorization(path.to_owned())),
     }
 }
 
 async fn read_key(path: &Path) -> Result<hmac::Key, WebhookError> {
-    let text = read(path).await?;
+    let text = read_trimmed(path).await?;
     match BASE64_STANDARD.decode(text.trim_start_matches("whsec_")) {
         Ok(key) if key.len() >= KEY_BYTES_MIN => Ok(hmac::Key::new(hmac::HMAC_SHA256, &key)),
         _ => Err(WebhookError::Key(path.to_owned())),
@@ -305,7 +312,7 @@ fn escape_mentions(text: &str) -> String {
     text.replace('<', "<\u{200b}").replace('@', "@\u{200b}")
 }
 
-async fn read(path: &Path) -> Result<String, WebhookError> {
+async fn read_trimmed(path: &Path) -> Result<String, WebhookError> {
     match tokio::fs::read_to_string(path).await {
         Ok(text) => Ok(text.trim().to_owned()),
         Err(cause) => Err(WebhookError::Read {

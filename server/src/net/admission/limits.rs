@@ -53,6 +53,7 @@ pub(crate) fn connections_max(files: u64) -> usize {
 ///
 /// The port has its own pool so that probes and metrics keep working when the other ports are full.
 pub(crate) fn http_connections_max(files: u64, memory_limit: Option<usize>) -> usize {
+    // The port gets about 3% of the file descriptors.
     usize::try_from(files / 32)
         .unwrap_or(usize::MAX)
         .min(handshakes_max(memory_limit))
@@ -92,8 +93,8 @@ pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for ping responses and blocked writes.
 ///
-/// This is deliberately long. A stalled caller may resume with a stale route, so it has to keep
-/// counting as connected.
+/// A stalled caller may resume and keep using a stale route, so it must still count as connected
+/// while it's stalled. This timeout is therefore deliberately long.
 pub(crate) const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(145);
 
 /// Idle time before TCP keepalive probes start. These detect hosts that vanish before their first
@@ -158,15 +159,15 @@ pub(crate) const BYTES_PER_WEIGHT: usize = 512;
 pub(crate) const WEIGHT_MAX: usize = 1_024;
 
 /// Maximum total weight of in-flight unary requests, including queued ones.
-pub(crate) const REQUESTS_MAX: usize = 8_192;
+pub(crate) const IN_FLIGHT_WEIGHT_MAX: usize = 8_192;
 
 /// Maximum total weight of concurrently running changes and long reads.
 ///
 /// These use queues shared by all identities. A higher limit would barely improve registration
 /// throughput.
-pub(crate) const RUNNING_MAX: usize = 64;
+pub(crate) const RUNNING_WEIGHT_MAX: usize = 64;
 
-/// The weight that a long read counts toward [`RUNNING_MAX`].
+/// The weight that a long read counts toward [`RUNNING_WEIGHT_MAX`].
 pub(crate) const LONG_READ_WEIGHT: usize = 16;
 
 /// Estimated memory per subscription, meaning a watched service or an xDS resource name.

@@ -40,26 +40,26 @@ pub(crate) async fn watch_memory(admission: Arc<Admission>) {
 
         // `RssAnon` excludes file-backed pages, which the kernel can reclaim. The read can fail
         // temporarily if the process runs out of file descriptors.
-        let Some(used) = read_size(status, "RssAnon:") else {
+        let Some(used_bytes) = read_size(status, "RssAnon:") else {
             continue;
         };
 
-        let before = *pressure.borrow();
-        let now = pressure_at(used / (limit / 100).max(1), before);
-        if now == before {
+        let previous = *pressure.borrow();
+        let current = pressure_at(used_bytes / (limit / 100).max(1), previous);
+        if current == previous {
             continue;
         }
-        pressure.send_replace(now);
+        pressure.send_replace(current);
 
-        let used_mib = used >> 20;
+        let used_mib = used_bytes >> 20;
         let limit_mib = limit >> 20;
-        if before == MemoryPressure::Normal {
+        if previous == MemoryPressure::Normal {
             warn!(
                 used_mib,
                 limit_mib,
                 "memory use is near the limit; rejecting new callers. Give the replica more memory"
             );
-        } else if now == MemoryPressure::Normal {
+        } else if current == MemoryPressure::Normal {
             info!(
                 used_mib,
                 limit_mib, "memory use is back to normal; accepting new callers"
@@ -68,8 +68,8 @@ pub(crate) async fn watch_memory(admission: Arc<Admission>) {
     }
 }
 
-fn pressure_at(percent: usize, before: MemoryPressure) -> MemoryPressure {
-    let stays_high = before >= MemoryPressure::High && percent >= NORMAL_PRESSURE_PERCENT;
+fn pressure_at(percent: usize, previous: MemoryPressure) -> MemoryPressure {
+    let stays_high = previous >= MemoryPressure::High && percent >= NORMAL_PRESSURE_PERCENT;
     if percent >= CRITICAL_PRESSURE_PERCENT {
         MemoryPressure::Critical
     } else if percent >= HIGH_PRESSURE_PERCENT || stays_high {

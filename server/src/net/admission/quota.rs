@@ -18,7 +18,7 @@ use trimtab_tls::Identity;
 
 use crate::auth::client_connection::ClientConnection;
 use crate::net::admission::limits::{
-    ACK_COLLECTIONS_MAX, LEASES_MAX, REQUESTS_MAX, RUNNABLE_TASKS_MAX, RUNNING_MAX,
+    ACK_COLLECTIONS_MAX, IN_FLIGHT_WEIGHT_MAX, LEASES_MAX, RUNNABLE_TASKS_MAX, RUNNING_WEIGHT_MAX,
 };
 use crate::net::admission::rejection::AdmissionError;
 
@@ -31,7 +31,9 @@ pub(crate) struct Quota {
     /// Current usage, indexed by [`Resource`].
     used: [AtomicUsize; 3],
     subscriptions_max: usize,
+    /// Limits the total weight of running changes and long reads.
     running: Semaphore,
+    /// Limits the tenant's tasks in Tokio's run queue. See [`Quota::run_task`].
     runnable: Arc<Semaphore>,
     ack_collections: Arc<Semaphore>,
 }
@@ -56,7 +58,7 @@ pub(crate) struct Permit {
 #[derive(Debug)]
 pub(super) struct Quotas {
     subscriptions_max: usize,
-    by_tenant: Mutex<HashMap<Tenant, Weak<Quota>>>,
+    quotas_by_tenant: Mutex<HashMap<Tenant, Weak<Quota>>>,
 }
 
 #[derive(Debug, Eq, Hash, PartialEq)]
@@ -75,7 +77,7 @@ impl Quota {
 
     /// Waits for capacity to run a change or long read of the given weight.
     pub(super) async fn wait_to_run(&self, weight: usize) -> Option<SemaphorePermit<'_>> {
-        let weight = weight.min(RUNNING_MAX) as u32;
+        let weight = weight.min(RUNNING_WEIGHT_MAX) as u32;
         // Acquiring fails only if the semaphore is closed.
         self.running.acquire_many(weight).await.ok()
     }
@@ -103,7 +105,7 @@ impl Quota {
 
     fn take(&self, resource: Resource, amount: usize) -> Result<(), AdmissionError> {
         let (max, rejection) = match resource {
-            Resource::Requests => (REQUESTS_MAX, AdmissionError::RequestQuota),
+            Resource::Requests => (IN_FLIGHT_WEIGHT_MAX, AdmissionError::RequestQuota),
             Resource::Subscriptions => {
                 let max = self.subscriptions_max;
                 (max, AdmissionError::SubscriptionQuota(max))
@@ -175,7 +177,7 @@ impl Quotas {
     pub(super) fn new(subscriptions_max: usize) -> Quotas {
         Quotas {
             subscriptions_max,
-            by_tenant: Mutex::default(),
+            quotas_by_tenant: Mutex::default(),
         }
     }
 
@@ -190,18 +192,18 @@ impl Quotas {
         };
 
         // Amortize cleanup by pruning unused quotas only when the map is about to grow.
-        let mut by_tenant = self.by_tenant.lock();
-        if by_tenant.len() == by_tenant.capacity() {
-            by_tenant.retain(|_, quota| quota.strong_count() > 0);
+        let mut quotas_by_tenant = self.quotas_by_tenant.lock();
+        if quotas_by_tenant.len() == quotas_by_tenant.capacity() {
+            quotas_by_tenant.retain(|_, quota| quota.strong_count() > 0);
         }
 
-        let known = by_tenant.entry(tenant).or_default();
+        let known = quotas_by_tenant.entry(tenant).or_default();
         let quota = known.upgrade().unwrap_or_else(|| {
             Arc::new(Quota {
                 used: Default::default(),
                 subscriptions_max: self.subscriptions_max,
                 ack_collections: Arc::new(Semaphore::new(ACK_COLLECTIONS_MAX)),
-                running: Semaphore::new(RUNNING_MAX),
+                running: Semaphore::new(RUNNING_WEIGHT_MAX),
                 runnable: Arc::new(Semaphore::new(RUNNABLE_TASKS_MAX)),
             })
         });
@@ -269,7 +271,7 @@ mod tests {
             .iter()
             .filter_map(|quota| quota.wait_to_run(LONG_READ_WEIGHT).now_or_never())
             .collect();
-        assert_eq!(running.len(), RUNNING_MAX / LONG_READ_WEIGHT);
+        assert_eq!(running.len(), RUNNING_WEIGHT_MAX / LONG_READ_WEIGHT);
         let other = service(&quotas, "web");
         assert!(other.wait_to_run(LONG_READ_WEIGHT).now_or_never().is_some());
     }

@@ -29,7 +29,7 @@ use crate::net::admission::unknown_fields;
 
 /// A generic shape for unary requests. It allows 8,192 fields, while valid requests have at most
 /// 1,000.
-static REQUEST: Shape = Shape {
+static REQUEST_SHAPE: Shape = Shape {
     field_bytes: 1_024,
     nested: &[],
 };
@@ -62,7 +62,7 @@ where
         } = call;
         let (head, body) = request.into_parts();
         Box::pin(async move {
-            let request = Request::from_parts(head, limit(body, method).await?);
+            let request = Request::from_parts(head, limit_body(body, method).await?);
             let call = ClassifiedRequest {
                 connection,
                 method,
@@ -73,7 +73,7 @@ where
     }
 }
 
-async fn limit<B>(body: B, method: &Method) -> Result<Body, Status>
+async fn limit_body<B>(body: B, method: &Method) -> Result<Body, Status>
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
 {
@@ -107,7 +107,7 @@ where
 {
     let received = read_all(body, bytes_max, FRAME_HEADER_BYTES, check_one_message).await?;
     if let Some(message) = uncompressed_message(&received) {
-        decoded_size::check(message, &REQUEST)?;
+        decoded_size::check(message, &REQUEST_SHAPE)?;
     }
     Ok(received)
 }

@@ -47,7 +47,7 @@ impl Default for RequestMetrics {
 }
 
 impl RequestMetrics {
-    pub(super) fn count(&self, method: &Method, code: Code, duration: Duration) {
+    pub(super) fn record(&self, method: &Method, code: Code, duration: Duration) {
         let verb = match method.api {
             Api::Grpc => "",
             Api::Get => "GET ",

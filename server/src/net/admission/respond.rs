@@ -153,7 +153,7 @@ impl<F: Future<Output = Result<Response<Body>, Status>> + Unpin> Future for Resp
             let code = error.map_or(Code::Ok, Status::code);
             admission
                 .requests
-                .count(method, code, self.started.elapsed());
+                .record(method, code, self.started.elapsed());
         }
         debug!(error = error.map(Status::message), "responding");
 

@@ -83,7 +83,7 @@ impl ResponseBody {
             && self.connection.admission.is_under_pressure()
     }
 
-    fn count(&self, frame: Frame<Bytes>) -> Frame<Bytes> {
+    fn track_frame(&self, frame: Frame<Bytes>) -> Frame<Bytes> {
         if let Some(trailers) = frame.trailers_ref() {
             if self.span.is_some() {
                 debug!(status = ?Status::from_header_map(trailers), "ending stream");
@@ -93,7 +93,7 @@ impl ResponseBody {
         if self.is_essential {
             return frame;
         }
-        frame.map_data(|bytes| self.connection.unsent.count(bytes))
+        frame.map_data(|bytes| self.connection.unsent.track(bytes))
     }
 }
 
@@ -115,7 +115,7 @@ impl HttpBody for ResponseBody {
         let this = &mut *self;
         let _entered = this.span.as_ref().map(|span| span.0.enter());
         let frame = Pin::new(&mut this.body).poll_frame(context);
-        frame.map_ok(|frame| this.count(frame))
+        frame.map_ok(|frame| this.track_frame(frame))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -21,7 +21,7 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::load);
 #[derive(Default)]
 struct Schema {
     /// The request type for each gRPC path.
-    requests: HashMap<String, String>,
+    request_types: HashMap<String, String>,
     /// The fields of each message type.
     fields: HashMap<String, Vec<FieldDescriptorProto>>,
 }
@@ -35,7 +35,7 @@ pub(super) fn check(path: &str, request: &[u8]) -> Result<(), Status> {
     let no_descriptor = || Status::internal(format!("missing protobuf descriptor for {path}"));
     let malformed = || Status::invalid_argument("failed to decode request");
 
-    let request_type = SCHEMA.requests.get(path).ok_or_else(no_descriptor)?;
+    let request_type = SCHEMA.request_types.get(path).ok_or_else(no_descriptor)?;
     let mut pending = vec![(request_type.as_str(), request)];
     while let Some((type_name, mut bytes)) = pending.pop() {
         let fields = SCHEMA.fields.get(type_name).ok_or_else(no_descriptor)?;
@@ -82,7 +82,9 @@ impl Schema {
             for service in &file.service {
                 for method in &service.method {
                     let path = format!("/{package}.{}/{}", service.name(), method.name());
-                    schema.requests.insert(path, method.input_type().to_owned());
+                    schema
+                        .request_types
+                        .insert(path, method.input_type().to_owned());
                 }
             }
         }

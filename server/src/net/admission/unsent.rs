@@ -9,7 +9,7 @@ use crate::net::admission::limits::UNSENT_BYTES_MAX;
 
 /// Frames below this size aren't tracked, which saves an allocation. The send buffer already bounds
 /// their total.
-const COUNTED_BYTES_MIN: usize = 1 << 10;
+const TRACKED_BYTES_MIN: usize = 1 << 10;
 
 /// A connection's unsent byte count. Buffers shared between connections count in full toward each.
 #[derive(Debug, Default)]
@@ -26,8 +26,8 @@ impl UnsentBytes {
     }
 
     /// Wraps `bytes` so that they count as unsent until dropped.
-    pub(crate) fn count(&self, bytes: Bytes) -> Bytes {
-        if bytes.len() < COUNTED_BYTES_MIN {
+    pub(crate) fn track(&self, bytes: Bytes) -> Bytes {
+        if bytes.len() < TRACKED_BYTES_MIN {
             return bytes;
         }
         self.0.fetch_add(bytes.len(), Ordering::Relaxed);

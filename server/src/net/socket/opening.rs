@@ -25,14 +25,14 @@ const TLS_HANDSHAKE: u8 = 0x16;
 const EMPTY_LINE: &[u8] = b"\r\n\r\n";
 
 /// The `:authority` header name as a length-prefixed HPACK literal.
-const NAME: &[u8] = b"\x0a:authority";
+const AUTHORITY_NAME: &[u8] = b"\x0a:authority";
 
 /// Buffers a connection's initial bytes until they can be passed to the HTTP server.
 #[derive(Debug, Default)]
 pub(crate) struct Opening {
     bytes: Vec<u8>,
     /// The length of the prefix of `bytes` that is ready to be read.
-    ready: usize,
+    ready_bytes: usize,
     progress: Progress,
 }
 
@@ -75,8 +75,8 @@ impl Opening {
 
         match self.progress {
             Progress::Connected => {}
-            Progress::Http2(next) => self.ready = next.min(self.bytes.len()),
-            Progress::Request => self.ready = self.bytes.len(),
+            Progress::Http2(next) => self.ready_bytes = next.min(self.bytes.len()),
+            Progress::Request => self.ready_bytes = self.bytes.len(),
         }
     }
 
@@ -113,6 +113,7 @@ impl Opening {
     /// Scans frames from offset `next`, patching the first header block once it's complete.
     fn read_frames(&mut self, mut next: usize) -> Progress {
         while let Some(head) = self.bytes.get(next..next + FRAME_HEADER_BYTES) {
+            // A frame header starts with a 24-bit payload length, followed by the frame type.
             let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
             let end = next + FRAME_HEADER_BYTES + length;
             if length > FRAME_BYTES_MAX {
@@ -123,7 +124,7 @@ impl Opening {
                 let Some(block) = self.bytes.get_mut(next..end) else {
                     break;
                 };
-                shorten_authority(block);
+                patch_authority(block);
                 return Progress::Request;
             }
             next = end;
@@ -133,10 +134,10 @@ impl Opening {
 
     /// Moves ready bytes to `into`. Returns whether there were any.
     pub(crate) fn read(&mut self, into: &mut ReadBuf<'_>) -> bool {
-        let count = self.ready.min(into.remaining());
+        let count = self.ready_bytes.min(into.remaining());
         into.put_slice(&self.bytes[..count]);
         self.bytes.drain(..count);
-        self.ready -= count;
+        self.ready_bytes -= count;
         if let Progress::Http2(next) = &mut self.progress {
             *next -= count;
         }
@@ -145,11 +146,14 @@ impl Opening {
 }
 
 /// Rewrites a multi-address `:authority` in place so that it parses as a single authority.
-fn shorten_authority(block: &mut [u8]) {
-    let Some(name) = block.windows(NAME.len()).position(|window| window == NAME) else {
+fn patch_authority(block: &mut [u8]) {
+    let Some(name) = block
+        .windows(AUTHORITY_NAME.len())
+        .position(|window| window == AUTHORITY_NAME)
+    else {
         return;
     };
-    let Some((length, value)) = block[name + NAME.len()..].split_first_mut() else {
+    let Some((length, value)) = block[name + AUTHORITY_NAME.len()..].split_first_mut() else {
         return;
     };
 

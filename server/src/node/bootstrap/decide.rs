@@ -95,7 +95,7 @@ pub(super) fn decide_new_cluster(
     }
 
     if !unresponsive.is_empty() {
-        reasons_to_wait.push(format!("{} to respond", list(&unresponsive)));
+        reasons_to_wait.push(format!("{} to respond", format_replicas(&unresponsive)));
     }
     Ok(Decision::Wait(reasons_to_wait.join("; ")))
 }
@@ -148,7 +148,7 @@ fn initial_member_mismatch(
     }
     Some(format!(
         "replica {id} to be restarted with the same --peers: it currently lists {}",
-        list(&initial_members)
+        format_replicas(&initial_members)
     ))
 }
 
@@ -225,7 +225,7 @@ fn reason_to_wait(replica: &NewReplica, responses: &[IdentifyResult]) -> String 
     }
 }
 
-fn list(ids: &[ReplicaId]) -> String {
+fn format_replicas(ids: &[ReplicaId]) -> String {
     let ids: Vec<String> = ids.iter().map(ReplicaId::to_string).collect();
     match ids.len() {
         1 => format!("replica {}", ids.concat()),

@@ -9,11 +9,11 @@ use crate::raft::storage::recovery::files_in;
 
 /// File listing the member addresses that a replica must rejoin after losing its data. It takes
 /// effect on later restarts even without `--join`.
-const REJOIN: &str = "rejoin";
+const REJOIN_FILE: &str = "rejoin";
 
 /// File containing the ID of an empty, single-member cluster that this replica created. It's
 /// deleted once that cluster can no longer be abandoned in favor of a former one.
-const NEW: &str = "new-registry";
+const NEW_REGISTRY_FILE: &str = "new-registry";
 
 #[derive(Clone, Debug)]
 pub struct MarkerFiles {
@@ -31,12 +31,12 @@ impl MarkerFiles {
     /// Must be called on startup, before any files are opened. A move interrupted by a crash is
     /// completed on the next startup.
     pub fn archive_data(&self) -> io::Result<()> {
-        // A registry has only been abandoned if both markers exist. `NEW` is deleted last so that
-        // an interrupted move is retried.
-        let Some(cluster_id) = self.read(NEW)? else {
+        // A registry has only been abandoned if both markers exist. `NEW_REGISTRY_FILE` is deleted
+        // last so that an interrupted move is retried.
+        let Some(cluster_id) = self.read(NEW_REGISTRY_FILE)? else {
             return Ok(());
         };
-        if self.read(REJOIN)?.is_none() {
+        if self.read(REJOIN_FILE)?.is_none() {
             return Ok(());
         }
 
@@ -51,7 +51,7 @@ impl MarkerFiles {
         sync_directory(&archive)?;
 
         tracing::info!(path = %archive.display(), "archived the abandoned cluster's data");
-        self.remove(NEW)
+        self.remove(NEW_REGISTRY_FILE)
     }
 
     /// Returns the directory where an abandoned registry's data is archived.
@@ -69,12 +69,12 @@ impl MarkerFiles {
 
     /// Returns the path to the rejoin marker.
     pub(super) fn rejoin_file(&self) -> PathBuf {
-        self.directory.join(REJOIN)
+        self.directory.join(REJOIN_FILE)
     }
 
     /// Returns the member addresses that this replica must rejoin, if any.
-    pub(super) fn members(&self) -> io::Result<Option<Vec<String>>> {
-        let content = self.read(REJOIN)?;
+    pub(super) fn read_rejoin(&self) -> io::Result<Option<Vec<String>>> {
+        let content = self.read(REJOIN_FILE)?;
         Ok(content.map(|members| members.split(',').map(str::to_owned).collect()))
     }
 
@@ -83,22 +83,22 @@ impl MarkerFiles {
     }
 
     pub(super) fn remove_rejoin(&self) -> io::Result<()> {
-        self.remove(REJOIN)
+        self.remove(REJOIN_FILE)
     }
 
     pub(super) fn write_new(&self, cluster_id: u64) -> io::Result<()> {
         let content = format!("{cluster_id:016x}");
-        replace_file(&self.directory.join(NEW), content.as_bytes())
+        replace_file(&self.directory.join(NEW_REGISTRY_FILE), content.as_bytes())
     }
 
     /// Returns whether this replica created the cluster on its own and may still abandon it.
     pub(super) fn is_new(&self, cluster_id: u64) -> bool {
-        let content = self.read(NEW).ok().flatten();
+        let content = self.read(NEW_REGISTRY_FILE).ok().flatten();
         content.is_some_and(|content| content == format!("{cluster_id:016x}"))
     }
 
     pub(super) fn remove_new(&self) -> io::Result<()> {
-        self.remove(NEW)
+        self.remove(NEW_REGISTRY_FILE)
     }
 
     fn read(&self, name: &str) -> io::Result<Option<String>> {

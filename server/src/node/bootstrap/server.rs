@@ -31,7 +31,9 @@ pub(super) struct BootstrapServer {
     server: JoinHandle<()>,
     closing: CancellationToken,
     response: watch::Sender<IdentifyResponse>,
+    /// What the replica is waiting for, as reported to clients in `UNAVAILABLE` errors.
     waiting_for: watch::Sender<String>,
+    /// The sender of the most recent Raft message, if any.
     contact: watch::Receiver<Option<OtherMember>>,
 }
 

@@ -28,7 +28,7 @@ impl AtomicFile {
             return Err(exists(path));
         }
 
-        let path = &link_target(path).map_err(io_error("follow symlink", path))?;
+        let path = &resolve_symlinks(path).map_err(io_error("follow symlink", path))?;
         // Use the target directory, since a rename can't cross file systems.
         let file = tempfile::Builder::new()
             .prefix(".trimtab-")
@@ -78,7 +78,7 @@ impl AtomicFile {
 }
 
 /// Follows symlinks to the final target, which doesn't have to exist.
-fn link_target(path: &Path) -> io::Result<PathBuf> {
+fn resolve_symlinks(path: &Path) -> io::Result<PathBuf> {
     // Let the OS resolve the symlink first. It rejects loops and may reject other users' links in
     // shared directories, a protection that the manual resolution below would bypass.
     if path.is_symlink() {

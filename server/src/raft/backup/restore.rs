@@ -22,7 +22,7 @@ use crate::raft::storage::store::Storage;
 /// Default for [`RestoreOptions::revision_bump`].
 ///
 /// The bump must exceed the number of changes made since the snapshot. Even at 10,000 changes per
-/// second, reaching this value takes more than a day.
+/// second, it takes more than a day to make this many changes.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
 
 /// Default for [`RestoreOptions::settle`].

@@ -18,7 +18,7 @@ use crate::tasks::ticks;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long without a leader before quorum is considered lost. Longer than a normal election.
-const ELECTION_TIME: Duration = Duration::from_secs(2);
+const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Handle {
     /// Subscribes to this replica's health.
@@ -87,12 +87,13 @@ impl Handle {
                 failure: consensus.fatal.clone(),
                 has_caught_up: consensus.caught_up,
                 serving: check.serving(now - started),
-                has_no_quorum: leaderless_since.is_some_and(|since| now >= since + ELECTION_TIME),
+                has_no_quorum: leaderless_since
+                    .is_some_and(|since| now >= since + QUORUM_LOSS_TIMEOUT),
             });
 
             is_tick = tokio::select! {
                 _ = ticks.tick() => true,
-                () = health_may_change(&mut status, &consensus) => false,
+                () = wait_for_status_change(&mut status, &consensus) => false,
                 _ = table.changed(), if should_poll => false,
             };
         }
@@ -134,15 +135,18 @@ impl Handle {
     }
 }
 
-/// Returns when a condition last became true, or `None` if it's currently false. `earlier` is the
+/// Returns when a condition last became true, or `None` if it's currently false. `previous` is the
 /// previous call's result.
-fn holds_since(holds: bool, earlier: Option<Instant>, now: Instant) -> Option<Instant> {
-    if holds { earlier.or(Some(now)) } else { None }
+fn holds_since(holds: bool, previous: Option<Instant>, now: Instant) -> Option<Instant> {
+    if holds { previous.or(Some(now)) } else { None }
 }
 
 /// Waits for a health-related status field to differ from `known`. The other fields change with
 /// every command and would cause too many wakeups.
-async fn health_may_change(status: &mut watch::Receiver<ConsensusStatus>, known: &ConsensusStatus) {
+async fn wait_for_status_change(
+    status: &mut watch::Receiver<ConsensusStatus>,
+    known: &ConsensusStatus,
+) {
     let fields = |status: &ConsensusStatus| {
         (
             status.has_leader(),

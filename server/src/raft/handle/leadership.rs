@@ -20,25 +20,25 @@ impl Handle {
                 return;
             };
 
-            // Don't restart work that completes early until the next term.
+            // If the work completes early, wait for the next term before running it again.
             let work = async {
                 work(term).await;
                 std::future::pending().await
             };
-            let ended = async {
+            let leadership_lost = async {
                 status
                     .wait_for(|status| term_of(status) != Some(term))
                     .await
                     .is_ok()
             };
-            // Check for lost leadership first, so that `work` is never polled once the loss is
-            // known.
-            let continues: bool = tokio::select! {
+            // Check for lost leadership first, so that `work` is never polled after this replica is
+            // known to have stepped down.
+            let is_raft_running: bool = tokio::select! {
                 biased;
-                continues = ended => continues,
+                is_raft_running = leadership_lost => is_raft_running,
                 never = work => never,
             };
-            if !continues {
+            if !is_raft_running {
                 return;
             }
         }

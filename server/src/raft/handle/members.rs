@@ -35,7 +35,7 @@ impl Handle {
         let applied = match timeout_at(deadline, response).await {
             Ok(Ok(result)) => result?,
             // A dropped reply channel means that the request was never dequeued.
-            Ok(Err(_)) => return Err(self.stopped()),
+            Ok(Err(_)) => return Err(self.stopped_error()),
             Err(_) => return Err(unknown()),
         };
         let Some(index) = applied else {
@@ -83,7 +83,7 @@ impl Handle {
     }
 
     /// Stops this replica after its removal has been confirmed.
-    pub fn removed(&self) {
+    pub fn stop_after_removal(&self) {
         // Ignore a full queue, since the removal check retries until the replica stops.
         let _ = self.inner.inputs.try_send(Input::Removed);
     }

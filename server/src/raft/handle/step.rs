@@ -13,7 +13,7 @@ use super::super::error::DeliverError;
 use super::super::message::{self, MessageError};
 use super::{Handle, RETRY_BACKOFF};
 use crate::raft::membership::Member;
-use crate::raft::node::{is_accepted_from_any_sender, read_message};
+use crate::raft::node::{decode_snapshot_message, is_accepted_from_any_sender};
 use crate::raft::request::Input;
 use crate::raft::storage::records::Identity;
 use crate::raft::transport::ReplyTo;
@@ -93,7 +93,7 @@ impl Handle {
                 dropped.fetch_add(count, Ordering::Relaxed);
                 Ok(())
             }
-            Err(TrySendError::Disconnected(_)) => Err(self.not_delivered()),
+            Err(TrySendError::Disconnected(_)) => Err(self.not_delivered_error()),
         }
     }
 
@@ -104,10 +104,10 @@ impl Handle {
         let message = self.check_address(ReplicaId(message.from), message)?;
 
         let decoding = spawn_blocking(move || {
-            let state = read_message(&message)?;
+            let state = decode_snapshot_message(&message)?;
             Ok::<_, MessageError>((message, state))
         });
-        let decoded = decoding.await.map_err(|_| self.not_delivered())?;
+        let decoded = decoding.await.map_err(|_| self.not_delivered_error())?;
         let (message, state) = decoded?;
 
         // Unlike other messages, a snapshot waits for queue capacity, because dropping it would
@@ -121,7 +121,7 @@ impl Handle {
             match self.inner.inputs.try_send(input) {
                 Ok(()) => return Ok(()),
                 Err(TrySendError::Full(returned)) => input = returned,
-                Err(TrySendError::Disconnected(_)) => return Err(self.not_delivered()),
+                Err(TrySendError::Disconnected(_)) => return Err(self.not_delivered_error()),
             }
             sleep(RETRY_BACKOFF).await;
         }

@@ -83,7 +83,7 @@ impl Replica {
     /// # Errors
     ///
     /// Returns a fatal error if a committed entry or snapshot can't be applied.
-    pub fn saved(&mut self) -> Result<Effects, FatalError> {
+    pub fn complete_batch(&mut self) -> Result<Effects, FatalError> {
         let mut effects = Effects::default();
         let Some(mut round) = self.round.take() else {
             return Ok(effects);

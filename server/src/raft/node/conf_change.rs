@@ -69,8 +69,8 @@ impl Replica {
 
     /// Appends a membership change to the log.
     ///
-    /// Once the change completes, `proposal_id` is reported in [`Effects::changed`], unless this
-    /// replica loses leadership first.
+    /// Once the change completes, `proposal_id` is reported in [`Effects::completed_changes`],
+    /// unless this replica loses leadership first.
     ///
     /// # Errors
     ///
@@ -395,7 +395,7 @@ impl Replica {
                 }
             }
             Some(index) if index <= applied => {
-                effects.changed.append(&mut change.proposals);
+                effects.completed_changes.append(&mut change.proposals);
                 self.unconfirmed_change = None;
             }
             Some(_) => {}
@@ -424,7 +424,9 @@ impl Replica {
     }
 
     pub(super) fn set_membership(&mut self, membership: Membership) {
-        self.node.mut_store().set_joined(membership.since());
+        self.node
+            .mut_store()
+            .set_join_indexes(membership.join_indexes());
         self.peer_activity.retain(|id| membership.get(id).is_some());
         let roles = self.node.raft.prs().conf().to_conf_state();
         self.members = Arc::new(Members::new(membership, roles));

@@ -21,8 +21,8 @@ const STOP_AFTER_TIMEOUTS: usize = 4;
 /// forgotten (one minute by default).
 const FORGET_AFTER_TIMEOUTS: usize = 120;
 
-/// Number of ticks in which a leader must show a short log before it's reported, since a single
-/// message may simply be delayed.
+/// Number of ticks in which a leader's messages must show a short log before the mismatch is
+/// reported. A single such message may simply have been delayed.
 const REPORT_AFTER_TICKS: usize = 3;
 
 /// A leader and its term.
@@ -87,7 +87,7 @@ impl Divergence {
         self.ignored.take_if(|ignored| ignored.idle_ticks > limit);
     }
 
-    fn accept(&mut self, leadership: Leadership) {
+    fn record_accepted(&mut self, leadership: Leadership) {
         self.accepted = Some(leadership);
         self.ignored
             .take_if(|ignored| ignored.leadership == leadership);
@@ -95,7 +95,7 @@ impl Divergence {
 
     /// Records an ignored message and returns whether its sender has kept a quorum without this
     /// replica.
-    fn ignore(&mut self, leadership: Leadership, mismatch: LogMismatch) -> bool {
+    fn record_ignored(&mut self, leadership: Leadership, mismatch: LogMismatch) -> bool {
         self.ignored
             .take_if(|ignored| ignored.leadership != leadership);
         let ignored = self.ignored.get_or_insert(IgnoredLeader {
@@ -166,13 +166,13 @@ impl Replica {
 
         let leadership = Leadership::from_message(message);
         let Some(mismatch) = self.mismatch(message, log) else {
-            self.divergence.accept(leadership);
+            self.divergence.record_accepted(leadership);
             self.local_progress.leader_index = log.last_index;
             return Ok(true);
         };
 
         let reported_before = self.contradicted_by();
-        if self.divergence.ignore(leadership, mismatch) {
+        if self.divergence.record_ignored(leadership, mismatch) {
             return Err(FatalError::Diverged {
                 id: self.id(),
                 commit: self.commit(),

@@ -31,7 +31,7 @@ pub(super) struct FastElection {
 impl Replica {
     /// Reports that a peer's process has exited, meaning that nothing is listening at its address.
     pub fn report_process_exited(&mut self, peer: ReplicaId) {
-        self.peer_activity.message_lost(peer);
+        self.peer_activity.record_send_failure(peer);
         let is_follower = self.role() == Role::Follower && self.node.raft.leader_id == peer.0;
         if !is_follower {
             return;

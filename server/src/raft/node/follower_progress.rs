@@ -11,9 +11,9 @@ const STUCK_AFTER_TIMEOUTS: usize = 20;
 #[derive(Debug)]
 pub(super) struct FollowerProgress {
     /// Number of ticks without progress before a follower is considered stuck.
-    ticks_max: usize,
+    stuck_after_ticks: usize,
     /// The followers that were behind as of the last tick.
-    behind: BTreeMap<ReplicaId, LaggingFollower>,
+    lagging: BTreeMap<ReplicaId, LaggingFollower>,
 }
 
 /// A lagging follower's position and how long it has been there.
@@ -28,8 +28,8 @@ struct LaggingFollower {
 impl FollowerProgress {
     pub(super) fn new(election_ticks: usize) -> Self {
         Self {
-            ticks_max: STUCK_AFTER_TIMEOUTS * election_ticks,
-            behind: BTreeMap::new(),
+            stuck_after_ticks: STUCK_AFTER_TIMEOUTS * election_ticks,
+            lagging: BTreeMap::new(),
         }
     }
 }
@@ -38,10 +38,13 @@ impl Replica {
     /// Returns the followers that are behind the commit index and have made no progress for 10
     /// seconds. Empty unless this replica is the leader.
     pub fn stuck_followers(&self) -> Vec<ReplicaId> {
-        let FollowerProgress { ticks_max, behind } = &self.follower_progress;
-        behind
+        let FollowerProgress {
+            stuck_after_ticks,
+            lagging,
+        } = &self.follower_progress;
+        lagging
             .iter()
-            .filter(|(_, follower)| follower.ticks_without_progress >= *ticks_max)
+            .filter(|(_, follower)| follower.ticks_without_progress >= *stuck_after_ticks)
             .map(|(id, _)| *id)
             .collect()
     }
@@ -50,7 +53,7 @@ impl Replica {
     pub(super) fn tick_follower_progress(&mut self) {
         // Rebuild the map from scratch. This drops followers that caught up or were removed, and
         // clears it entirely after a loss of leadership.
-        let before = std::mem::take(&mut self.follower_progress.behind);
+        let previously_lagging = std::mem::take(&mut self.follower_progress.lagging);
         if self.role() != Role::Leader {
             return;
         }
@@ -61,7 +64,7 @@ impl Replica {
                 continue;
             }
 
-            let ticks_without_progress = match before.get(&ReplicaId(*id)) {
+            let ticks_without_progress = match previously_lagging.get(&ReplicaId(*id)) {
                 Some(previous) if previous.matched == progress.matched => {
                     previous.ticks_without_progress + 1
                 }
@@ -72,7 +75,7 @@ impl Replica {
                 ticks_without_progress,
             };
             self.follower_progress
-                .behind
+                .lagging
                 .insert(ReplicaId(*id), follower);
         }
     }

@@ -10,14 +10,14 @@ pub(super) struct LocalProgress {
     /// The local last log index, as of the previous tick.
     index: u64,
     /// Number of ticks that `index` has been stalled below `leader_index`.
-    ticks: usize,
+    ticks_without_progress: usize,
 }
 
 impl Replica {
     /// Returns whether this replica is behind the leader and has made no progress for an election
     /// timeout.
     pub fn is_stuck(&self) -> bool {
-        self.local_progress.ticks >= self.node.raft.election_timeout()
+        self.local_progress.ticks_without_progress >= self.node.raft.election_timeout()
     }
 
     pub(super) fn tick_local_progress(&mut self) {
@@ -26,7 +26,11 @@ impl Replica {
 
         let progress = &mut self.local_progress;
         let is_waiting = is_follower && index == progress.index && index < progress.leader_index;
-        progress.ticks = if is_waiting { progress.ticks + 1 } else { 0 };
+        progress.ticks_without_progress = if is_waiting {
+            progress.ticks_without_progress + 1
+        } else {
+            0
+        };
         progress.index = index;
     }
 }

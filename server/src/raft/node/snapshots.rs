@@ -16,9 +16,11 @@ const SMALL_SNAPSHOT_BYTES_MAX: u64 = 1 << 20;
 /// 25% more memory and restart time.
 const LOG_SIZE_DIVISOR: u64 = 4;
 
-/// Interval between periodic snapshots, which even a mostly idle cluster takes. If a replica
-/// crashes and restarts as a newer release, anything not in a snapshot is replayed under that
-/// release's rules.
+/// Interval between periodic snapshots.
+///
+/// If a replica crashes and restarts as a newer release, entries that aren't in a snapshot are
+/// replayed under that release's rules. Even a mostly idle cluster therefore takes snapshots
+/// regularly.
 pub(super) const SNAPSHOT_TICKS: usize = ticks_in(Duration::from_secs(5 * 60));
 
 impl Replica {
@@ -89,7 +91,7 @@ impl Replica {
     }
 
     /// Applies a persisted compaction to the in-memory log.
-    pub fn compacted(&mut self, compaction: Compaction) {
+    pub fn apply_compaction(&mut self, compaction: Compaction) {
         let index = compaction.snapshot.index;
         let log = self.node.mut_store();
         log.compact(
@@ -102,8 +104,8 @@ impl Replica {
         self.needs_final_snapshot = false;
     }
 
-    /// Processes a snapshot message whose state was already decoded by `read_message`. Decoding a
-    /// large snapshot here would block the Raft thread for seconds.
+    /// Processes a snapshot message whose state was already decoded by `decode_snapshot_message`.
+    /// Decoding a large snapshot here would block the Raft thread for seconds.
     pub fn step_snapshot(
         &mut self,
         disk_id: u64,
@@ -139,7 +141,7 @@ impl Replica {
 }
 
 /// Decodes the state in a leader's snapshot message.
-pub(in crate::raft) fn read_message(message: &Message) -> Result<State, MessageError> {
+pub(in crate::raft) fn decode_snapshot_message(message: &Message) -> Result<State, MessageError> {
     read_snapshot(message.get_snapshot()).map_err(|error| MessageError::Malformed {
         kind: "a snapshot",
         from: ReplicaId(message.from),

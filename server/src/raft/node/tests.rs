@@ -494,7 +494,10 @@ fn unreadable_committed_entry_stops_the_replica() {
     let member = cluster.members.get_mut(&1).expect("a member");
     let batch = member.replica.next_batch().expect("there is work");
     member.disk.save(batch.save.expect("an entry to save"));
-    let stopped = member.replica.saved().expect_err("it must not be skipped");
+    let stopped = member
+        .replica
+        .complete_batch()
+        .expect_err("it must not be skipped");
     assert!(matches!(stopped, FatalError::UnreadableEntry { .. }));
     let stopped = stopped.to_string();
     assert!(

@@ -14,7 +14,7 @@ use crate::raft::traits::{ReplicaStorage, Transport};
 
 impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// Executes batches until the Raft node has no more work.
-    pub(super) fn work(&mut self) -> Result<(), FatalError> {
+    pub(super) fn process_batches(&mut self) -> Result<(), FatalError> {
         if self.halted.is_some() {
             return Ok(());
         }
@@ -25,11 +25,11 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 if let Some(save) = batch.save
                     && let Err(error) = self.save(save)
                 {
-                    return self.store_failed(error);
+                    return self.handle_storage_error(error);
                 }
 
                 self.send(batch.messages_after_save);
-                let effects = self.replica.saved()?;
+                let effects = self.replica.complete_batch()?;
                 self.apply_effects(effects);
             }
 
@@ -72,9 +72,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
 
         let end = LogEnd::after(&save).unwrap_or(self.durable_end);
-        // A failed write may or may not have replaced the log's tail, so only the earlier of the
-        // two ends is guaranteed until it succeeds. Using the later one could make `reopen` falsely
-        // report lost entries.
+        // If this write fails, the log on disk may end at either its old or its new position.
+        // Assume the earlier position until the write succeeds, or `reopen` could falsely report
+        // lost entries.
         self.durable_end = self.durable_end.min(end);
         self.parts.store.save(Round {
             installed: save.snapshot.as_ref(),
@@ -93,8 +93,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         // Publish the registry before completing proposals, so that proposers can read their own
         // writes. Entries replayed after a disk failure were already published, and their events
         // must not be reported twice.
-        if self.is_behind {
-            self.catch_up();
+        if self.is_replaying {
+            self.publish_if_replayed();
         } else {
             self.published.send_replace(self.replica.registry().clone());
             let listener = &mut self.parts.listener;
@@ -110,13 +110,13 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             self.on_members_changed();
         }
 
-        for (id, index) in effects.changed {
+        for (id, index) in effects.completed_changes {
             self.proposals.complete_change(id, index);
         }
         let completions = effects
             .applied_proposals
             .into_iter()
-            .filter_map(|decision| self.proposals.complete(decision))
+            .filter_map(|proposal| self.proposals.complete(proposal))
             .collect();
         self.parts.transport.complete(completions);
 
@@ -164,8 +164,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             self.was_stalled = false;
         }
 
-        let catches_up = internal_read_done || self.replica.is_caught_up_leader();
-        if catches_up && !self.caught_up {
+        let has_caught_up = internal_read_done || self.replica.is_caught_up_leader();
+        if has_caught_up && !self.caught_up {
             self.caught_up = true;
             tracing::info!(applied = self.replica.applied(), "caught up");
         }

@@ -25,34 +25,34 @@ use crate::raft::traits::{ReplicaStorage, Transport};
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
     /// Number of tasks started so far.
-    tasks: u64,
+    tasks_started: u64,
     /// The running task's sequence number.
-    running: Option<u64>,
+    running_task: Option<u64>,
     /// A finished task's result, to be handled at the end of the round.
     done: Option<SnapshotTaskDone>,
     /// Messages waiting for their snapshot data to be read from disk.
-    unsent: VecDeque<Message>,
+    unsent_messages: VecDeque<Message>,
 }
 
 impl Snapshots {
     /// Records a task's result, unless the task was abandoned.
-    pub(super) fn task_finished(&mut self, done: SnapshotTaskDone) {
-        if self.running == Some(done.number) {
-            self.running = None;
+    pub(super) fn record_result(&mut self, done: SnapshotTaskDone) {
+        if self.running_task == Some(done.number) {
+            self.running_task = None;
             self.done = Some(done);
         }
     }
 
     /// Queues a message to be sent once its snapshot data has been read.
     pub(super) fn send(&mut self, message: Message) {
-        self.unsent.push_back(message);
+        self.unsent_messages.push_back(message);
     }
 
     /// Abandons the running task and any unsent messages. The task counter is preserved so that a
     /// late result isn't mistaken for a new task's.
     pub(super) fn abandon(&mut self) {
         *self = Self {
-            tasks: self.tasks,
+            tasks_started: self.tasks_started,
             ..Self::default()
         };
     }
@@ -64,18 +64,18 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// The task can run on any thread. Pass its result back as
     /// [`crate::raft::request::Input::Snapshot`].
     pub fn due_snapshot_task(&mut self) -> Option<SnapshotTask> {
-        if self.halted.is_some() || self.snapshots.running.is_some() {
+        if self.halted.is_some() || self.snapshots.running_task.is_some() {
             return None;
         }
-        let work = match self.next_unsent() {
+        let work = match self.pop_unsent() {
             Some((message, file)) => SnapshotWork::Read(Box::new(message), file),
             None => SnapshotWork::Write(self.replica.due_snapshot()?),
         };
 
-        self.snapshots.tasks += 1;
-        self.snapshots.running = Some(self.snapshots.tasks);
+        self.snapshots.tasks_started += 1;
+        self.snapshots.running_task = Some(self.snapshots.tasks_started);
         Some(SnapshotTask {
-            number: self.snapshots.tasks,
+            number: self.snapshots.tasks_started,
             files: self.parts.store.storage().snapshot_files(),
             work,
         })
@@ -83,12 +83,12 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     /// Returns whether a task's result is still outstanding.
     pub(in crate::raft) fn is_snapshot_task_running(&self) -> bool {
-        self.snapshots.running.is_some()
+        self.snapshots.running_task.is_some()
     }
 
     /// Returns a task that snapshots everything applied so far, for use during shutdown.
     pub(in crate::raft) fn final_snapshot_task(&mut self) -> Option<SnapshotTask> {
-        while let Some(message) = self.snapshots.unsent.pop_front() {
+        while let Some(message) = self.snapshots.unsent_messages.pop_front() {
             self.replica.report_snapshot(ReplicaId(message.to), false);
         }
 
@@ -97,8 +97,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     }
 
     /// Returns the next queued snapshot message and the file containing its data.
-    fn next_unsent(&mut self) -> Option<(Message, SnapshotFile)> {
-        while let Some(message) = self.snapshots.unsent.pop_front() {
+    fn pop_unsent(&mut self) -> Option<(Message, SnapshotFile)> {
+        while let Some(message) = self.snapshots.unsent_messages.pop_front() {
             let index = message.get_snapshot().get_metadata().index;
             let latest = self.parts.store.storage().latest_snapshot();
             match latest.filter(|latest| latest.index() == index) {
@@ -122,7 +122,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 self.parts.transport.send(*message);
                 Ok(())
             }
-            Err(error) => self.store_failed(error),
+            Err(error) => self.handle_storage_error(error),
         }
     }
 
@@ -138,10 +138,10 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             base, hard_state, ..
         } = compaction;
         if let Err(error) = self.parts.store.compact(file, base, &hard_state) {
-            return self.store_failed(error);
+            return self.handle_storage_error(error);
         }
 
-        self.replica.compacted(compaction);
+        self.replica.apply_compaction(compaction);
         tracing::info!(
             index = self.replica.snapshot_index(),
             bytes = self.replica.snapshot_bytes(),

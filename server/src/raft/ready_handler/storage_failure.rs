@@ -1,9 +1,11 @@
-//! Disk failure handling.
+//! Storage failure handling.
 //!
-//! When its disk fails, a replica withdraws from consensus and serves possibly stale reads until
-//! the disk recovers. Unlike etcd, it doesn't exit, because it would lose its in-memory leases,
-//! acks and streams and be unable to restart. A full disk would then take a single-replica registry
-//! down completely.
+//! When its storage fails, a replica *halts*: it stops taking part in consensus and serves possibly
+//! stale reads until storage recovers.
+//!
+//! A replica that exited would lose its in-memory leases, acks and streams, and couldn't restart
+//! until the disk was fixed. A full disk would then take a single-replica registry down completely.
+//! That's why, unlike etcd, the process keeps running.
 
 use raft::eraftpb::{HardState, Message, MessageType};
 use trimtab_registry::replica::ReplicaId;
@@ -25,7 +27,7 @@ use crate::raft::traits::{ReplicaStorage, Transport};
 const REOPEN_TICKS_MIN: u32 = 10;
 const REOPEN_TICKS_MAX: u32 = 100;
 
-/// State tracked during a disk failure.
+/// State tracked while the replica is halted.
 #[derive(Debug)]
 pub(super) struct StorageFailure {
     /// An operator-facing description of the failure and its impact.
@@ -38,9 +40,9 @@ pub(super) struct StorageFailure {
     /// Ticks since the last message from a leader.
     ticks_without_leader: usize,
     /// Ticks until the next attempt to reopen storage.
-    ticks_to_wait: u32,
+    ticks_until_reopen: u32,
     /// Ticks to wait after the next attempt. Doubles each time.
-    next_backoff: u32,
+    next_backoff_ticks: u32,
 }
 
 /// The position of a log's last entry, ordered by term and then index, as in Raft.
@@ -52,15 +54,15 @@ pub(super) struct LogEnd {
 
 impl LogEnd {
     /// Returns the end of a log loaded from disk.
-    pub(super) fn from_saved(restored: &PersistedState) -> Self {
-        match restored.entries.last() {
+    pub(super) fn from_persisted(persisted: &PersistedState) -> Self {
+        match persisted.entries.last() {
             Some(last) => Self {
                 term: last.term,
                 index: last.index,
             },
             None => Self {
-                term: restored.base.term,
-                index: restored.base.index,
+                term: persisted.base.term,
+                index: persisted.base.index,
             },
         }
     }
@@ -117,9 +119,8 @@ impl StorageFailure {
 }
 
 impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
-    /// Handles a storage error. Transient errors suspend this replica's participation in consensus,
-    /// and all others are fatal.
-    pub(super) fn store_failed(&mut self, error: StorageError) -> Result<(), FatalError> {
+    /// Halts this replica if the error is transient. Any other storage error is fatal.
+    pub(super) fn handle_storage_error(&mut self, error: StorageError) -> Result<(), FatalError> {
         if !error.is_transient() {
             return Err(FatalError::Storage(error));
         }
@@ -142,8 +143,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             leader_id: ReplicaId::NONE,
             term: self.replica.term(),
             ticks_without_leader: 0,
-            ticks_to_wait: REOPEN_TICKS_MIN,
-            next_backoff: REOPEN_TICKS_MIN * 2,
+            ticks_until_reopen: REOPEN_TICKS_MIN,
+            next_backoff_ticks: REOPEN_TICKS_MIN * 2,
         });
         self.report_role();
         Ok(())
@@ -158,9 +159,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         )
     }
 
-    /// Handles an input during a disk failure.
+    /// Rejects requests and keeps track of the leader while the replica is halted.
     pub(super) fn handle_while_halted(&mut self, input: Input) -> Result<(), FatalError> {
-        let Some(halt) = &mut self.halted else {
+        let Some(failure) = &mut self.halted else {
             return Ok(());
         };
 
@@ -168,15 +169,15 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         match input {
             Input::Step { messages, .. } => {
                 for message in &messages {
-                    halt.observe_leader(message);
+                    failure.observe_leader(message);
                 }
             }
-            Input::Install { message, .. } => halt.observe_leader(&message),
+            Input::Install { message, .. } => failure.observe_leader(&message),
             // Don't forward proposals to the leader. A halted replica doesn't apply entries, so it
             // would never see their results.
             Input::Propose(proposals) | Input::ProposePriority(proposals) => {
                 for (_, reply) in proposals {
-                    let reason = halt.reason.clone();
+                    let reason = failure.reason.clone();
                     let _ = reply.send(Err(ProposeError::Halted { reason }));
                 }
             }
@@ -184,7 +185,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 let _ = reply.send(Err(ProposeError::NotLeader { leader: None }));
             }
             Input::Change(_, _, reply) => {
-                let leader = (halt.leader_id != ReplicaId::NONE).then_some(halt.leader_id);
+                let leader = (failure.leader_id != ReplicaId::NONE).then_some(failure.leader_id);
                 let _ = reply.send(Err(ProposeError::NotLeader { leader }));
             }
             Input::TransferLeadership(_, reply) => {
@@ -196,7 +197,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 });
             }
             Input::Read(reply) => {
-                let reason = halt.reason.clone();
+                let reason = failure.reason.clone();
                 let _ = reply.send(Err(ProposeError::Halted { reason }));
             }
             Input::Report(_) | Input::Snapshot(_) => {}
@@ -207,22 +208,22 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     /// Tries to reopen storage, with exponential backoff.
     pub(super) fn tick_while_halted(&mut self) -> Result<(), FatalError> {
-        let forget_after = 2 * self.config.election_ticks;
-        let Some(halt) = &mut self.halted else {
+        let leader_timeout_ticks = 2 * self.config.election_ticks;
+        let Some(failure) = &mut self.halted else {
             return Ok(());
         };
 
-        halt.ticks_without_leader += 1;
-        if halt.ticks_without_leader > forget_after {
-            halt.leader_id = ReplicaId::NONE;
+        failure.ticks_without_leader += 1;
+        if failure.ticks_without_leader > leader_timeout_ticks {
+            failure.leader_id = ReplicaId::NONE;
         }
 
-        halt.ticks_to_wait = halt.ticks_to_wait.saturating_sub(1);
-        if halt.ticks_to_wait > 0 {
+        failure.ticks_until_reopen = failure.ticks_until_reopen.saturating_sub(1);
+        if failure.ticks_until_reopen > 0 {
             return Ok(());
         }
-        halt.ticks_to_wait = halt.next_backoff;
-        halt.next_backoff = (halt.next_backoff * 2).min(REOPEN_TICKS_MAX);
+        failure.ticks_until_reopen = failure.next_backoff_ticks;
+        failure.next_backoff_ticks = (failure.next_backoff_ticks * 2).min(REOPEN_TICKS_MAX);
 
         match self.reopen() {
             Ok(replica) => {
@@ -233,8 +234,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             Err(ReopenError::Retry(error)) => {
                 tracing::debug!(%error, "failed to reopen storage");
                 let reason = self.describe_failure(&error);
-                if let Some(halt) = &mut self.halted {
-                    halt.reason = reason;
+                if let Some(failure) = &mut self.halted {
+                    failure.reason = reason;
                 }
                 Ok(())
             }
@@ -244,56 +245,58 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// Reloads the replica from disk, verifying that no previously durable state is missing.
     fn reopen(&mut self) -> Result<Replica, ReopenError> {
         self.parts.store.reopen()?;
-        let saved = self.parts.store.load()?;
-        if let Some(Err(error)) = saved.as_ref().map(message::check_entries) {
+        let loaded = self.parts.store.load()?;
+        if let Some(Err(error)) = loaded.as_ref().map(message::check_entries) {
             return Err(ReopenError::Fatal(FatalError::Raft(error.into())));
         }
 
         // A replica that has lost its vote or acknowledged entries must stop. It could otherwise
         // vote twice in a term, or help elect a leader that is missing committed entries.
-        let Some(found) = saved.filter(|found| self.has_durable_state(found)) else {
+        let Some(persisted) = loaded.filter(|persisted| self.has_durable_state(persisted)) else {
             return Err(ReopenError::Fatal(FatalError::DurableStateLost {
                 term: self.durable_hard_state.term,
                 index: self.durable_end.index,
             }));
         };
 
-        self.durable_hard_state = found.hard_state;
-        self.durable_end = LogEnd::from_saved(&found);
-        Replica::new(&self.config, found).map_err(ReopenError::Fatal)
+        self.durable_hard_state = persisted.hard_state;
+        self.durable_end = LogEnd::from_persisted(&persisted);
+        Replica::new(&self.config, persisted).map_err(ReopenError::Fatal)
     }
 
     /// Returns whether the disk still contains this replica's vote and every entry it acknowledged,
     /// applied or not.
-    fn has_durable_state(&self, found: &PersistedState) -> bool {
+    fn has_durable_state(&self, persisted: &PersistedState) -> bool {
         let HardState { term, vote, .. } = self.durable_hard_state;
-        let hard_state = &found.hard_state;
+        let hard_state = &persisted.hard_state;
         // The failed write may have reached the disk, so allow a later term or a newly recorded
         // vote.
         let keeps_vote = vote == 0 || hard_state.vote == vote;
         let keeps_hard_state = hard_state.term > term || (hard_state.term == term && keeps_vote);
-        keeps_hard_state && LogEnd::from_saved(found) >= self.durable_end
+        keeps_hard_state && LogEnd::from_persisted(persisted) >= self.durable_end
     }
 
-    /// Rejoins consensus with a replica reloaded from disk. It starts from its snapshot, so readers
-    /// keep the old registry until `catch_up` replaces it.
+    /// Rejoins consensus with a replica reloaded from disk.
+    ///
+    /// The reloaded replica has to replay the log from its last snapshot. In the meantime, readers
+    /// keep seeing the registry that was published before the failure.
     fn resume(&mut self, replica: Replica) {
         self.replica = replica;
-        self.is_behind = true;
+        self.is_replaying = true;
         self.halted = None;
         self.could_read = false;
         self.parts.transport.set_members(self.replica.membership());
 
         tracing::info!("storage recovered; resuming Raft on this replica");
         self.campaign_if_only_voter();
-        self.catch_up();
+        self.publish_if_replayed();
         self.report_role();
     }
 
     /// Publishes the reloaded registry once it has caught up to where it was before the failure.
-    pub(super) fn catch_up(&mut self) {
+    pub(super) fn publish_if_replayed(&mut self) {
         if self.replica.applied() >= self.applied() {
-            self.is_behind = false;
+            self.is_replaying = false;
             self.published.send_replace(self.replica.registry().clone());
             self.parts.listener.restored(self.replica.registry());
         }

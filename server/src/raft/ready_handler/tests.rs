@@ -140,7 +140,7 @@ fn handler_with(disk: &Disk, id: u64, count: u64, snapshot_count: u64) -> TestHa
         transport: RecordingTransport::default(),
     };
     let mut handler = ReadyHandler::start(&config, restored, parts).expect("starts");
-    handler.round([], 0).expect("works");
+    handler.run_round([], 0).expect("works");
     handler
 }
 
@@ -183,7 +183,7 @@ impl TestCluster {
             .iter_mut()
             .filter(|handler| Some(*handler.0) != frozen);
         for (_, handler) in running {
-            handler.round([], 1).expect("works");
+            handler.run_round([], 1).expect("works");
         }
         self.settle();
     }
@@ -197,7 +197,7 @@ impl TestCluster {
             from_disk: 10 + from,
             messages: messages.collect(),
         };
-        self.at(to).round([input], 0).expect("works");
+        self.at(to).run_round([input], 0).expect("works");
     }
 
     /// Delivers messages until none remain.
@@ -221,7 +221,7 @@ impl TestCluster {
                     from_disk: 10 + message.from,
                     messages: vec![message],
                 };
-                self.at(to).round([input], 0).expect("works");
+                self.at(to).run_round([input], 0).expect("works");
             }
         }
     }
@@ -247,7 +247,7 @@ fn propose(
     let (reply, response) = oneshot::channel();
     let command: Bytes = encode_command(&register("catalog", instance));
     let input = Input::Propose(vec![(command, reply)]);
-    handler.round([input], 0).expect("works");
+    handler.run_round([input], 0).expect("works");
     response
 }
 
@@ -263,7 +263,7 @@ fn all_proposals_of_a_round_share_one_write() {
             (Input::Propose(vec![(command, reply)]), response)
         })
         .unzip();
-    handler.round(inputs, 0).expect("works");
+    handler.run_round(inputs, 0).expect("works");
     let written = &handler.parts().store.written[before..];
     assert_eq!(written.len(), 1);
     assert_eq!(written[0].entries.len(), 50);
@@ -312,7 +312,10 @@ fn stopping_leader_transfers_leadership_first() {
     let mut cluster = TestCluster::new();
     let leader = cluster.leader();
     let term = cluster.at(leader).status().term;
-    cluster.at(leader).round([Input::Stop], 0).expect("works");
+    cluster
+        .at(leader)
+        .run_round([Input::Stop], 0)
+        .expect("works");
     assert!(!cluster.at(leader).is_done());
     // No time passes, so only a transfer can elect another leader.
     cluster.settle();
@@ -330,7 +333,7 @@ fn stalled_leader_reports_no_leader_until_a_quorum_responds() {
     let leader = cluster.leader();
     assert!(cluster.at(leader).status().has_leader());
     cluster.at(leader).report_stall();
-    cluster.at(leader).round([], 1).expect("works");
+    cluster.at(leader).run_round([], 1).expect("works");
     assert!(!cluster.at(leader).status().has_leader());
     cluster.tick();
     cluster.tick();

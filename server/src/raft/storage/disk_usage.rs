@@ -25,6 +25,7 @@ pub struct DiskUsage {
 #[derive(Debug, Clone)]
 pub struct DiskUsageMeter {
     directory: PathBuf,
+    /// Held while a measurement is running.
     in_use: Arc<Mutex<()>>,
 }
 

@@ -91,8 +91,8 @@ pub(super) fn load(
     let Some(log) = Log::read(path, files.as_ref())? else {
         return Ok(None);
     };
-    let Some(file) = &log.head.snapshot else {
-        return Ok(Some((log.head.identity, None)));
+    let Some(file) = &log.header.snapshot else {
+        return Ok(Some((log.header.identity, None)));
     };
 
     let snapshots = SnapshotFiles {
@@ -100,17 +100,17 @@ pub(super) fn load(
         files: Arc::clone(files),
     };
     let saved = PersistedState {
-        hard_state: log.head.hard_state,
+        hard_state: log.header.hard_state,
         snapshot: Snapshot {
             data: snapshots.read(file)?,
             metadata: Some(file.metadata.clone()),
         },
-        base: log.head.base,
+        base: log.header.base,
         entries: log.entries,
     };
 
     match find_inconsistency(&saved) {
-        None => Ok(Some((log.head.identity, Some(saved)))),
+        None => Ok(Some((log.header.identity, Some(saved)))),
         Some(reason) => Err(StorageError::damaged(path, reason)),
     }
 }
@@ -118,7 +118,7 @@ pub(super) fn load(
 /// A log loaded from disk.
 pub(super) struct Log {
     /// The newest segment's header, updated to reflect the records after it.
-    pub(super) head: SegmentHeader,
+    pub(super) header: SegmentHeader,
     /// The segments that are still needed, oldest first.
     pub(super) segments: Vec<Segment>,
     /// All entries after the base.
@@ -136,7 +136,7 @@ pub(super) struct Segment {
 /// A segment's decoded records.
 struct SegmentContents {
     number: u64,
-    head: SegmentHeader,
+    header: SegmentHeader,
     batches: Vec<Batch>,
 }
 
@@ -179,10 +179,10 @@ impl Log {
         }
 
         // Read segments in reverse until one begins at or before the base.
-        let head = contents.head.clone();
+        let header = contents.header.clone();
         let mut segments = vec![contents];
         while let Some(oldest) = segments.last()
-            && oldest.head.log_end.index > head.base.index
+            && oldest.header.log_end.index > header.base.index
         {
             let number = oldest.number.saturating_sub(1);
             let (contents, _) = read_segment(path, files, number)?;
@@ -191,22 +191,22 @@ impl Log {
 
         // Replay the segments in order, starting from the position just before the oldest.
         let mut log = Self {
-            head,
+            header,
             segments: Vec::with_capacity(segments.len()),
             entries: Vec::new(),
             tail,
         };
-        log.head.log_end = segments
+        log.header.log_end = segments
             .last()
-            .map(|oldest| oldest.head.log_end)
+            .map(|oldest| oldest.header.log_end)
             .unwrap_or_default();
         for segment in segments.into_iter().rev() {
             let path = path.join(segment_name(segment.number));
-            log.replay(segment.number, &segment.head, segment.batches)
+            log.replay(segment.number, &segment.header, segment.batches)
                 .map_err(|reason| StorageError::damaged(&path, reason))?;
         }
 
-        let base = log.head.base.index;
+        let base = log.header.base.index;
         log.entries.retain(|entry| entry.index > base);
         Ok(Some(log))
     }
@@ -215,13 +215,13 @@ impl Log {
     fn replay(
         &mut self,
         number: u64,
-        head: &SegmentHeader,
+        header: &SegmentHeader,
         batches: Vec<Batch>,
     ) -> Result<(), LogGap> {
-        let log_end = self.head.log_end;
-        if head.log_end != log_end {
+        let log_end = self.header.log_end;
+        if header.log_end != log_end {
             return Err(LogGap::Segment {
-                after: head.log_end,
+                after: header.log_end,
                 log_end,
             });
         }
@@ -230,22 +230,22 @@ impl Log {
             number,
             log_end: log_end.index,
         });
-        self.head.hard_state = head.hard_state;
+        self.header.hard_state = header.hard_state;
 
         for batch in batches {
-            self.head.hard_state = batch.hard_state.unwrap_or(self.head.hard_state);
+            self.header.hard_state = batch.hard_state.unwrap_or(self.header.hard_state);
             let (Some(first), Some(last)) = (batch.entries.first(), batch.entries.last()) else {
                 continue;
             };
-            if first.index > self.head.log_end.index + 1 {
-                let end = self.head.log_end.index;
+            if first.index > self.header.log_end.index + 1 {
+                let end = self.header.log_end.index;
                 return Err(LogGap::Batch {
                     first: first.index,
                     end,
                 });
             }
 
-            self.head.log_end = LogPosition {
+            self.header.log_end = LogPosition {
                 index: last.index,
                 term: last.term,
             };
@@ -279,19 +279,19 @@ fn read_segment(
 
     let first = framing::read(number, &segment, 0).map_err(|reason| damaged_at(0, &reason))?;
     let (payload, mut end) = first.ok_or_else(|| damaged_at(0, &"missing segment header"))?;
-    let head = SegmentHeader::decode(payload).map_err(|error| damaged_at(0, &error))?;
-    if head.format != FORMAT {
+    let header = SegmentHeader::decode(payload).map_err(|error| damaged_at(0, &error))?;
+    if header.format != FORMAT {
         return Err(StorageError::Format {
             path,
-            found: head.format,
+            found: header.format,
             expected: FORMAT,
         });
     }
-    if head.segment_bytes != segment.len() as u64 {
+    if header.segment_bytes != segment.len() as u64 {
         let reason = format!(
             "file is {} bytes, expected {}",
             segment.len(),
-            head.segment_bytes
+            header.segment_bytes
         );
         return Err(StorageError::damaged(&path, reason));
     }
@@ -314,7 +314,7 @@ fn read_segment(
     Ok((
         SegmentContents {
             number,
-            head,
+            header,
             batches,
         },
         tail,

@@ -48,22 +48,22 @@ pub fn salvage(directory: &Path) -> Option<SalvagedLog> {
     let older = (numbers().min()?..newest).rev().take(names.len());
 
     let mut segments = vec![read_records(files.as_ref(), newest)];
-    let Some(Record::SegmentHeader(head)) = segments[0].first() else {
+    let Some(Record::SegmentHeader(header)) = segments[0].first() else {
         return None;
     };
-    let head = SegmentHeader::clone(head);
+    let header = SegmentHeader::clone(header);
     // An end record in the newest file shows that a later segment is missing.
     if matches!(segments[0].last(), Some(Record::Batch(last)) if last.is_end) {
         segments[0].push(Record::Damage);
     }
     segments.extend(older.map(|number| read_records(files.as_ref(), number)));
 
-    let file = head.snapshot?;
+    let file = header.snapshot?;
     let base = LogPosition {
         index: file.metadata.index,
         term: file.metadata.term,
     };
-    let mut hard_state = head.hard_state;
+    let mut hard_state = header.hard_state;
     let mut log = Replay {
         base,
         entries: Vec::new(),
@@ -77,14 +77,14 @@ pub fn salvage(directory: &Path) -> Option<SalvagedLog> {
     }
 
     // Committed entries may have been lost, so clamp the commit index to the surviving log.
-    let commit = hard_state.commit.max(head.hard_state.commit);
+    let commit = hard_state.commit.max(header.hard_state.commit);
     hard_state.commit = commit.clamp(base.index, log.end().index);
 
     let path = directory.to_owned();
     let data = SnapshotFiles { path, files }.read(&file).ok()?;
     let metadata = Some(file.metadata);
     Some(SalvagedLog {
-        identity: head.identity,
+        identity: header.identity,
         is_complete: log.is_complete,
         saved: PersistedState {
             hard_state,
@@ -118,13 +118,13 @@ impl Replay {
             Record::Damage => self.is_complete = false,
             // All entries before this segment are in the snapshot or were replaced, so earlier
             // damage does not matter.
-            Record::SegmentHeader(head) if head.log_end.index <= self.base.index => {
+            Record::SegmentHeader(header) if header.log_end.index <= self.base.index => {
                 self.entries.clear();
                 self.is_complete = true;
             }
             // By Raft's log matching property, no entries were lost to earlier damage if this
             // segment starts exactly where the replayed entries end.
-            Record::SegmentHeader(head) => self.is_complete = head.log_end == self.end(),
+            Record::SegmentHeader(header) => self.is_complete = header.log_end == self.end(),
             Record::Batch(batch) => self.add_entries(batch.entries),
         }
     }
@@ -164,7 +164,7 @@ fn read_records(files: &dyn Files, number: u64) -> Vec<Record> {
             Ok(Some((payload, end))) => {
                 let record = match offset {
                     0 => SegmentHeader::decode(payload)
-                        .map(|head| Record::SegmentHeader(Box::new(head))),
+                        .map(|header| Record::SegmentHeader(Box::new(header))),
                     _ => Batch::decode(payload).map(Record::Batch),
                 };
                 records.push(record.unwrap_or(Record::Damage));
@@ -179,7 +179,7 @@ fn read_records(files: &dyn Files, number: u64) -> Vec<Record> {
     }
 
     let is_truncated = match records.first() {
-        Some(Record::SegmentHeader(head)) => head.segment_bytes != segment.len() as u64,
+        Some(Record::SegmentHeader(header)) => header.segment_bytes != segment.len() as u64,
         Some(_) => false,
         None => true,
     };

@@ -46,11 +46,11 @@ pub struct Storage {
     files: Arc<dyn Files>,
     segment_bytes: usize,
     /// The header to write at the start of the next segment.
-    head: SegmentHeader,
+    header: SegmentHeader,
     /// The segments that are still needed, oldest first.
     segments: Vec<Segment>,
     /// The active segment, or `None` after a write error.
-    newest: Option<ActiveSegment>,
+    active: Option<ActiveSegment>,
     /// Size of the most recently attempted record. New segments always have room for a record this
     /// large, even if they're created empty.
     record_bytes: usize,
@@ -83,14 +83,14 @@ impl Storage {
         identity: Identity,
     ) -> Result<Self, StorageError> {
         let mut storage = Self::unopened(path, files, segment_bytes, identity);
-        let opening = || StorageError::io("open", path);
-        storage.files.lock().map_err(opening())?;
+        let open_error = || StorageError::io("open", path);
+        storage.files.lock().map_err(open_error())?;
 
         match Log::read(path, storage.files.as_ref())? {
-            Some(log) if log.head.identity.replica() != identity.replica() => {
+            Some(log) if log.header.identity.replica() != identity.replica() => {
                 return Err(StorageError::OtherReplica {
                     path: path.to_owned(),
-                    found: log.head.identity,
+                    found: log.header.identity,
                     expected: identity.replica(),
                 });
             }
@@ -101,7 +101,7 @@ impl Storage {
             }
         }
 
-        storage.remove_temp_files().map_err(opening())?;
+        storage.remove_temp_files().map_err(open_error())?;
         Ok(storage)
     }
 
@@ -115,9 +115,9 @@ impl Storage {
             path: path.to_owned(),
             files,
             segment_bytes,
-            head: SegmentHeader::new(identity),
+            header: SegmentHeader::new(identity),
             segments: Vec::new(),
-            newest: None,
+            active: None,
             record_bytes: 0,
             sync_times: Arc::new(SyncTimes::new()),
         }
@@ -137,7 +137,7 @@ impl Storage {
         let files = DataDir::create(directory).map_err(StorageError::io("open", directory))?;
         files.lock().map_err(StorageError::io("open", directory))?;
         let mut storage = Self::unopened(directory, Arc::new(files), SEGMENT_BYTES, identity);
-        storage.head.settle_ms = u64::try_from(settle.as_millis()).unwrap_or(u64::MAX);
+        storage.header.settle_ms = u64::try_from(settle.as_millis()).unwrap_or(u64::MAX);
 
         // Read the state back to verify the write.
         let result = storage
@@ -154,7 +154,7 @@ impl Storage {
     }
 
     pub fn identity(&self) -> Identity {
-        self.head.identity
+        self.header.identity
     }
 
     pub fn path(&self) -> &Path {
@@ -164,8 +164,8 @@ impl Storage {
     /// Returns how long to wait before serving the registry. Only set on the first startup after
     /// [`Storage::create`], while the log is still empty.
     pub fn settle_time(&self) -> Option<Duration> {
-        let is_new = self.head.settle_ms > 0 && self.head.log_end == self.head.base;
-        is_new.then(|| Duration::from_millis(self.head.settle_ms))
+        let is_new = self.header.settle_ms > 0 && self.header.log_end == self.header.base;
+        is_new.then(|| Duration::from_millis(self.header.settle_ms))
     }
 
     /// Loads and validates the persisted state, returning `None` before bootstrapping.
@@ -193,27 +193,27 @@ impl Storage {
     /// Fails for the same reasons as [`Storage::open`], or if the directory's identity has changed.
     /// It's safe to retry after an error.
     pub fn reopen(&mut self) -> Result<(), StorageError> {
-        self.newest = None;
+        self.active = None;
 
-        let opening = || StorageError::io("open", &self.path);
+        let open_error = || StorageError::io("open", &self.path);
         let read = self
             .files
             .lock()
-            .map_err(opening())
+            .map_err(open_error())
             .and_then(|()| Log::read(&self.path, self.files.as_ref()));
         let Ok(Some(log)) = read else {
-            // Report missing files in preference to the read error. That error is retryable, which
-            // matters if the disk just hasn't been mounted yet.
+            // Files may only be missing because the disk hasn't been mounted yet. The error from
+            // `check_files` is retryable, so report it in preference to the read error.
             self.check_files()?;
             read?;
-            return Err(opening()(io::Error::other("no log found")));
+            return Err(open_error()(io::Error::other("no log found")));
         };
 
-        if log.head.identity != self.head.identity {
+        if log.header.identity != self.header.identity {
             return Err(StorageError::Replaced {
                 path: self.path.clone(),
-                found: log.head.identity,
-                expected: self.head.identity,
+                found: log.header.identity,
+                expected: self.header.identity,
             });
         }
 
@@ -243,7 +243,7 @@ impl Storage {
             .segments
             .iter()
             .map(|segment| segment_name(segment.number));
-        let snapshot = self.head.snapshot.iter();
+        let snapshot = self.header.snapshot.iter();
         let mut needed = segments.chain(snapshot.map(|snapshot| snapshot_name(snapshot.index())));
         match needed.find(|name| !names.contains(name)) {
             None => Ok(()),
@@ -276,9 +276,9 @@ impl Storage {
         };
         let file = open().map_err(StorageError::io("write", &self.path.join(&name)))?;
 
-        self.head = log.head;
+        self.header = log.header;
         self.segments = log.segments;
-        self.newest = Some(ActiveSegment { file, number, end });
+        self.active = Some(ActiveSegment { file, number, end });
         Ok(())
     }
 
@@ -293,7 +293,7 @@ impl Storage {
         snapshot: &Snapshot,
         hard_state: &HardState,
     ) -> Result<(), StorageError> {
-        self.head.identity.cluster_id = cluster_id;
+        self.header.identity.cluster_id = cluster_id;
         self.save(Round {
             installed: Some(snapshot),
             entries: &[],
@@ -311,7 +311,7 @@ impl Storage {
         let installed = round
             .installed
             .and_then(|snapshot| snapshot.metadata.as_ref());
-        let log_end = installed.map_or(self.head.log_end.index, |metadata| metadata.index);
+        let log_end = installed.map_or(self.header.log_end.index, |metadata| metadata.index);
         if let Some(Entry { index: first, .. }) = round.entries.first()
             && *first > log_end.saturating_add(1)
         {
@@ -329,9 +329,9 @@ impl Storage {
                 index: file.metadata.index,
                 term: file.metadata.term,
             };
-            self.head.snapshot = Some(file);
-            self.head.base = at;
-            self.head.log_end = at;
+            self.header.snapshot = Some(file);
+            self.header.base = at;
+            self.header.log_end = at;
         }
 
         // Only a segment header can reference a snapshot, so installing one always starts a new
@@ -342,9 +342,9 @@ impl Storage {
             self.start_segment(Some(record))?
         }
 
-        self.head.hard_state = *round.hard_state;
+        self.header.hard_state = *round.hard_state;
         if let Some(last) = round.entries.last() {
-            self.head.log_end = LogPosition {
+            self.header.log_end = LogPosition {
                 index: last.index,
                 term: last.term,
             };
@@ -354,28 +354,28 @@ impl Storage {
 
     /// Returns whether the active segment can fit the pending record plus an end-of-segment record.
     fn has_room(&self) -> bool {
-        let end = self.newest.as_ref().map_or(0, |newest| newest.end);
+        let end = self.active.as_ref().map_or(0, |active| active.end);
         let needed = self.record_bytes.next_multiple_of(SECTOR_BYTES) + SECTOR_BYTES;
-        (end + needed) as u64 <= self.head.segment_bytes
+        (end + needed) as u64 <= self.header.segment_bytes
     }
 
     fn append(&mut self, record: Vec<u8>) -> Result<(), StorageError> {
         // Take the segment and only put it back after a successful sync, so that its file handle is
         // never reused after an error.
-        let mut newest = self.newest.take().ok_or_else(|| self.poisoned_error())?;
-        let record = framing::seal(newest.number, newest.end, record);
+        let mut active = self.active.take().ok_or_else(|| self.poisoned_error())?;
+        let record = framing::seal(active.number, active.end, record);
 
         let started = Instant::now();
-        let written = newest
+        let written = active
             .file
-            .write_at(newest.end, &record)
-            .and_then(|()| newest.file.sync());
+            .write_at(active.end, &record)
+            .and_then(|()| active.file.sync());
         self.sync_times.record(Instant::now(), started.elapsed());
-        let path = || self.path.join(segment_name(newest.number));
+        let path = || self.path.join(segment_name(active.number));
         written.map_err(|error| StorageError::io("write", &path())(error))?;
 
-        newest.end += record.len();
-        self.newest = Some(newest);
+        active.end += record.len();
+        self.active = Some(active);
         Ok(())
     }
 
@@ -393,7 +393,7 @@ impl Storage {
     }
 
     pub fn latest_snapshot(&self) -> Option<&SnapshotFile> {
-        self.head.snapshot.as_ref()
+        self.header.snapshot.as_ref()
     }
 
     /// Switches to a newly written snapshot and discards log entries up to `base`.
@@ -408,16 +408,16 @@ impl Storage {
         base: LogPosition,
         hard_state: &HardState,
     ) -> Result<(), StorageError> {
-        self.head.snapshot = Some(snapshot);
-        self.head.base = base;
-        self.head.hard_state = *hard_state;
+        self.header.snapshot = Some(snapshot);
+        self.header.base = base;
+        self.header.hard_state = *hard_state;
         self.start_segment(None)
     }
 
     /// Creates a segment containing the current header and, optionally, a round's record. Both take
     /// effect when the file is renamed into place.
     fn start_segment(&mut self, round: Option<Vec<u8>>) -> Result<(), StorageError> {
-        if self.newest.is_none() && !self.segments.is_empty() {
+        if self.active.is_none() && !self.segments.is_empty() {
             return Err(self.poisoned_error());
         }
         // Check for missing files first, to avoid extending a log that the replica couldn't restart
@@ -433,19 +433,19 @@ impl Storage {
     }
 
     fn try_start_segment(&mut self, number: u64, round: Option<Vec<u8>>) -> io::Result<()> {
-        // As in `append`, an error leaves `newest` unset to block further writes.
-        let previous = self.newest.take();
+        // As in `append`, an error leaves `active` unset to block further writes.
+        let previous = self.active.take();
 
         // Leave room for the header, the round and the end-of-segment record, each of which is
         // padded to a sector boundary.
-        let needed = self.head.encoded_len() + self.record_bytes + 4 * SECTOR_BYTES;
+        let needed = self.header.encoded_len() + self.record_bytes + 4 * SECTOR_BYTES;
         let length = needed
             .next_multiple_of(SECTOR_BYTES)
             .max(self.segment_bytes);
-        self.head.segment_bytes = length as u64;
+        self.header.segment_bytes = length as u64;
 
         let mut content = Vec::with_capacity(length);
-        content.extend(framing::seal(number, 0, self.head.to_record()));
+        content.extend(framing::seal(number, 0, self.header.to_record()));
         if let Some(round) = round {
             content.extend(framing::seal(number, content.len(), round));
         }
@@ -470,18 +470,18 @@ impl Storage {
 
         self.segments.push(Segment {
             number,
-            log_end: self.head.log_end.index,
+            log_end: self.header.log_end.index,
         });
         // The post-restore settle time only applies to the first segment.
-        self.head.settle_ms = 0;
-        self.remove_old()?;
-        self.newest = Some(ActiveSegment { file, number, end });
+        self.header.settle_ms = 0;
+        self.remove_obsolete_files()?;
+        self.active = Some(ActiveSegment { file, number, end });
         Ok(())
     }
 
     /// Deletes superseded snapshots and segments that have no entries after the log's base.
-    fn remove_old(&mut self) -> io::Result<()> {
-        let base = self.head.base.index;
+    fn remove_obsolete_files(&mut self) -> io::Result<()> {
+        let base = self.header.base.index;
         // `log_end` is the last entry before a segment, so keep everything from the newest segment
         // that starts at or before the base.
         let first_needed = self
@@ -491,7 +491,7 @@ impl Storage {
         self.segments.drain(..first_needed.unwrap_or_default());
 
         let first_number = self.segments.first().map_or(0, |first| first.number);
-        let latest = self.head.snapshot.as_ref().map_or(0, SnapshotFile::index);
+        let latest = self.header.snapshot.as_ref().map_or(0, SnapshotFile::index);
         for name in self.files.list()? {
             let is_old = segment_number(&name).is_some_and(|number| number < first_number)
                 || snapshot_index(&name).is_some_and(|index| index < latest);

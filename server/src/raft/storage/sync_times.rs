@@ -56,7 +56,7 @@ impl SyncTimes {
     }
 
     /// Returns the worst recent sync latency if the disk is considered slow.
-    pub(crate) fn slowness(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn worst_latency_if_slow(&self, now: Instant) -> Option<Duration> {
         let slow = self.slow.lock();
         let oldest = slow.get(SLOW_SYNCS - 1)?;
         if now.saturating_duration_since(oldest.ended_at) >= WINDOW {
@@ -79,10 +79,10 @@ mod tests {
             4 * SLOW_THRESHOLD,
             SLOW_THRESHOLD,
         ] {
-            assert_eq!(times.slowness(now), None);
+            assert_eq!(times.worst_latency_if_slow(now), None);
             times.record(now, duration);
         }
-        assert_eq!(times.slowness(now), Some(4 * SLOW_THRESHOLD));
-        assert_eq!(times.slowness(now + WINDOW), None);
+        assert_eq!(times.worst_latency_if_slow(now), Some(4 * SLOW_THRESHOLD));
+        assert_eq!(times.worst_latency_if_slow(now + WINDOW), None);
     }
 }

@@ -14,7 +14,7 @@ use trimtab_registry::outcome::Outcome;
 use trimtab_registry::state::Registry;
 
 use super::super::error::ProposeError;
-use super::super::handle::CALLER_INPUTS_MAX;
+use super::super::handle::CLIENT_WEIGHT_MAX;
 use super::super::request::COMMANDS_MAX;
 use super::super::testing::register;
 use super::recorder::{WAIT_TIMEOUT, wait_for_status};
@@ -76,8 +76,8 @@ async fn full_queue_rejects_clients_but_admits_expiries_and_operators() {
     first.await.expect("no panic").expect("is applied");
     let again = handle.propose(register("catalog", "late")).await;
     assert!(again.is_ok(), "{again:?}");
-    assert!(handle.check_capacity(CALLER_INPUTS_MAX).is_ok());
-    assert!(handle.check_capacity(CALLER_INPUTS_MAX + 1).is_err());
+    assert!(handle.check_capacity(CLIENT_WEIGHT_MAX).is_ok());
+    assert!(handle.check_capacity(CLIENT_WEIGHT_MAX + 1).is_err());
     handle.shutdown().await;
 }
 

@@ -34,8 +34,8 @@ pub type PeerTable = BTreeMap<ReplicaId, PeerState>;
 #[derive(Clone, Debug)]
 pub struct PeerState {
     pub reach: Reachability,
-    /// When the last successful heartbeat was sent. Until there is one, this is when the member was
-    /// added to the table.
+    /// When the last successful heartbeat was sent or, if no heartbeat has succeeded yet, when the
+    /// member was added to the table.
     pub last_response_at: Instant,
     /// The member's latest response, with any omitted counts carried over from the previous one.
     /// Empty until the first response.
@@ -180,7 +180,7 @@ impl Peers {
 
         let call = error::retry_if_closing(|| {
             let mut client = peer
-                .requests
+                .unary_client
                 .clone()
                 .max_decoding_message_size(RESPONSE_BYTES_MAX);
             let request = HeartbeatRequest {

@@ -74,7 +74,9 @@ impl Peers {
         query: &Q,
     ) -> Result<Q::Response, PeerError> {
         let peer = self.peer(id)?;
-        let client = peer.requests.max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let client = peer
+            .unary_client
+            .max_decoding_message_size(RESPONSE_BYTES_MAX);
 
         let call = error::retry_if_closing(|| {
             let mut client = client.clone();

@@ -25,7 +25,7 @@ impl Peers {
         let address = &peer.contact.address;
         let identify_via = |client| identify(client, id, address, local.id, local.contact.disk_id);
         let responses =
-            join_all([peer.raft.clone(), peer.requests.clone()].map(identify_via)).await;
+            join_all([peer.raft.clone(), peer.unary_client.clone()].map(identify_via)).await;
         let Some(other) = responses
             .into_iter()
             .flatten()
@@ -48,7 +48,9 @@ impl Peers {
             && let Some(reopened) = self.inner.open(id, peer.contact.clone())
         {
             *member = reopened;
-            self.inner.changes.fetch_add(1, Ordering::Release);
+            self.inner
+                .address_book_version
+                .fetch_add(1, Ordering::Release);
         }
     }
 }

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 #[derive(Debug)]
 pub struct RaftRuntime {
     handle: Handle,
-    _end: oneshot::Sender<()>,
+    _shutdown_tx: oneshot::Sender<()>,
 }
 
 impl RaftRuntime {
@@ -21,15 +21,18 @@ impl RaftRuntime {
     pub fn start() -> io::Result<RaftRuntime> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
-        let (end, ended) = oneshot::channel();
+        let (shutdown_tx, shutdown_rx) = oneshot::channel();
         // Move the runtime into the thread, because Tokio panics if a runtime is dropped from
         // within another.
         thread::Builder::new()
             .name("trimtab-raft-io".to_owned())
             .spawn(move || {
-                let _ = runtime.block_on(ended);
+                let _ = runtime.block_on(shutdown_rx);
             })?;
-        Ok(RaftRuntime { handle, _end: end })
+        Ok(RaftRuntime {
+            handle,
+            _shutdown_tx: shutdown_tx,
+        })
     }
 
     pub fn handle(&self) -> &Handle {

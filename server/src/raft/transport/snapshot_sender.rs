@@ -37,9 +37,9 @@ pub(super) async fn send(
     };
 
     let parts = std::iter::once(Part::Head(head)).chain(chunks(data).map(Part::Chunk));
-    let (progress, mut progressed) = watch::channel(());
+    let (progress_tx, mut progress_rx) = watch::channel(());
     let requests = parts.map(move |part| {
-        progress.send_replace(());
+        progress_tx.send_replace(());
         InstallSnapshotRequest { part: Some(part) }
     });
 
@@ -55,7 +55,7 @@ pub(super) async fn send(
             result = &mut call => {
                 return result.map(drop).map_err(|status| classify(id, address, status));
             }
-            Ok(()) = progressed.changed() => {}
+            Ok(()) = progress_rx.changed() => {}
             () = sleep(PROGRESS_TIMEOUT) => break,
         }
     }

@@ -25,8 +25,8 @@ use crate::raft::transport::probe::has_process_exited;
 /// would only hold stale messages.
 const STREAM_MESSAGES_MAX: usize = 1_024;
 
-/// Target batch size. The last message in a batch may take it over this limit.
-pub const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Size at which a batch is considered full. The last message may take a batch over this size.
+pub const BATCH_BYTES_TARGET: usize = 1 << 20;
 
 const BATCH_MESSAGES_MAX: usize = 256;
 
@@ -49,7 +49,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before retrying a snapshot completion report.
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Maximum number of tasks to wake directly. At this count, going through the runtime is no faster.
+/// Maximum number of tasks to wake directly from the Raft thread. Handing the work to the runtime
+/// costs a wakeup of its own, so it only pays off for more tasks than this.
 const INLINE_WAKEUPS_MAX: usize = 1;
 
 /// A callback for delivery reports, which returns whether the report was accepted.
@@ -59,10 +60,10 @@ pub(super) type ReportFn = Arc<dyn Fn(Report) -> bool + Send + Sync>;
 /// closes.
 pub struct PeerStreams {
     peers: Peers,
-    reports: ReportFn,
+    report_fn: ReportFn,
     streams: HashMap<ReplicaId, PeerStream>,
-    /// The value of `Peers::changes` when `streams` was last updated.
-    changes: u64,
+    /// The value of `Peers::address_book_version` when `streams` was last updated.
+    address_book_version: u64,
 }
 
 struct PeerStream {
@@ -74,11 +75,11 @@ struct PeerStream {
 }
 
 impl PeerStreams {
-    pub(super) fn new(peers: Peers, reports: ReportFn) -> Self {
+    pub(super) fn new(peers: Peers, report_fn: ReportFn) -> Self {
         Self {
-            changes: peers.changes(),
+            address_book_version: peers.address_book_version(),
             peers,
-            reports,
+            report_fn,
             streams: HashMap::new(),
         }
     }
@@ -94,7 +95,7 @@ impl PeerStreams {
     /// If the queue is full, the message is dropped and the peer is reported as unreachable.
     /// Snapshots are sent on a separate connection and reported when they finish.
     pub fn send(&mut self, message: Message) {
-        if self.changes != self.peers.changes() {
+        if self.address_book_version != self.peers.address_book_version() {
             self.close_outdated();
         }
 
@@ -106,12 +107,12 @@ impl PeerStreams {
                     tracing::debug!(peer = id.0, "dropped a message for an unknown replica");
                     return;
                 };
-                vacant.insert(open(&self.peers, peer, &self.reports))
+                vacant.insert(spawn_stream(&self.peers, peer, &self.report_fn))
             }
         };
 
         if message.snapshot.is_some() {
-            send_snapshot(&self.peers, stream, &self.reports, message);
+            send_snapshot(&self.peers, stream, &self.report_fn, message);
             return;
         }
         if stream.messages.try_send(message).is_err() {
@@ -120,16 +121,17 @@ impl PeerStreams {
             if stream.messages.is_closed() {
                 self.streams.remove(&id);
             }
-            (self.reports)(Report::Unreachable(id));
+            (self.report_fn)(Report::Unreachable(id));
         }
     }
 
-    /// Runs `wake`, which wakes the given number of tasks, on the runtime if there are several.
+    /// Calls `wake`, a closure that wakes `task_count` tasks.
     ///
-    /// From outside the runtime, every wakeup costs a system call or contends on a shared lock.
-    /// Inside it, only the first does, and the tasks' responses are written together.
-    pub(crate) fn wake_on_runtime(&self, tasks: usize, wake: impl FnOnce() + Send + 'static) {
-        if tasks > INLINE_WAKEUPS_MAX {
+    /// Waking a task from outside the runtime costs a system call or contends on a shared lock. If
+    /// there are several tasks, `wake` is therefore spawned on the runtime. That cost is then paid
+    /// only once, and the tasks' responses are written together.
+    pub(crate) fn wake_on_runtime(&self, task_count: usize, wake: impl FnOnce() + Send + 'static) {
+        if task_count > INLINE_WAKEUPS_MAX {
             self.peers.inner.runtime.spawn(async move { wake() });
         } else {
             wake();
@@ -138,22 +140,22 @@ impl PeerStreams {
 
     /// Closes streams to replicas that were removed, moved or reconnected.
     fn close_outdated(&mut self) {
-        self.changes = self.peers.changes();
+        self.address_book_version = self.peers.address_book_version();
         let peers = &self.peers;
         self.streams.retain(|id, stream| {
-            let now = peers.recipient(*id);
-            now.is_some_and(|now| now.is_same(&stream.peer))
+            let current = peers.recipient(*id);
+            current.is_some_and(|current| current.is_same(&stream.peer))
         });
     }
 }
 
-fn open(peers: &Peers, peer: Peer, reports: &ReportFn) -> PeerStream {
+fn spawn_stream(peers: &Peers, peer: Peer, report_fn: &ReportFn) -> PeerStream {
     let (messages, queue) = mpsc::channel(STREAM_MESSAGES_MAX);
-    let task = keep_open(
+    let task = maintain_stream(
         peers.local().clone(),
         peer.clone(),
         queue,
-        Arc::clone(reports),
+        Arc::clone(report_fn),
     );
     let span =
         tracing::debug_span!(parent: None, "peer", id = %peer.id, address = %peer.contact.address);
@@ -166,10 +168,10 @@ fn open(peers: &Peers, peer: Peer, reports: &ReportFn) -> PeerStream {
     }
 }
 
-fn send_snapshot(peers: &Peers, stream: &PeerStream, reports: &ReportFn, message: Message) {
+fn send_snapshot(peers: &Peers, stream: &PeerStream, report_fn: &ReportFn, message: Message) {
     let local = peers.local().clone();
     let peer = stream.peer.clone();
-    let reports = Arc::clone(reports);
+    let report_fn = Arc::clone(report_fn);
     let in_flight = Arc::clone(&stream.snapshot_in_flight);
 
     peers.inner.runtime.spawn(async move {
@@ -186,44 +188,44 @@ fn send_snapshot(peers: &Peers, stream: &PeerStream, reports: &ReportFn, message
         };
 
         // Keep retrying, because Raft pauses replication to this peer until it gets the report.
-        let ended = Report::SnapshotFinished {
+        let report = Report::SnapshotFinished {
             peer: peer.id,
             arrived,
         };
-        while !reports(ended) {
+        while !report_fn(report) {
             tokio::time::sleep(REPORT_RETRY_INTERVAL).await;
         }
     });
 }
 
-/// Maintains a stream until its queue is closed. After each failure, this reports the loss, backs
-/// off and discards stale messages.
-async fn keep_open(
+/// Maintains a stream until its queue is closed. Whenever the stream fails, this reports the peer
+/// as unreachable, backs off and drops the messages queued in the meantime.
+async fn maintain_stream(
     local: LocalReplica,
     peer: Peer,
     mut queue: mpsc::Receiver<Message>,
-    reports: ReportFn,
+    report_fn: ReportFn,
 ) {
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     let mut is_outage_logged = false;
 
     // Only connect when there's a message to send.
     while let Some(first) = queue.recv().await {
-        let opened = Instant::now();
+        let opened_at = Instant::now();
         tracing::debug!("opening Raft stream");
-        let ended = stream(&local, &peer, first, &mut queue).await;
+        let result = run_stream(&local, &peer, first, &mut queue).await;
         tracing::debug!(
-            error = ended.as_ref().err().map(tracing::field::display),
+            error = result.as_ref().err().map(tracing::field::display),
             "Raft stream ended"
         );
-        if matches!(ended, Ok(StreamEnd::Closed)) {
+        if matches!(result, Ok(StreamEnd::Closed)) {
             return;
         }
 
         // In-flight messages may have been lost. The report makes Raft probe the peer before
         // sending more entries.
-        reports(Report::Unreachable(peer.id));
-        let error = match ended {
+        report_fn(Report::Unreachable(peer.id));
+        let error = match result {
             Err(error) => error,
             // The peer requested a reconnect, which isn't an outage.
             Ok(_) => {
@@ -235,10 +237,10 @@ async fn keep_open(
         // Only probe after losing an established connection, since a failed connect doesn't suggest
         // that a process just exited.
         if matches!(error, PeerError::Lost { .. }) {
-            tokio::spawn(report_if_exited(peer.clone(), Arc::clone(&reports)));
+            tokio::spawn(report_if_exited(peer.clone(), Arc::clone(&report_fn)));
         }
 
-        if opened.elapsed() >= BACKOFF_RESET_AFTER {
+        if opened_at.elapsed() >= BACKOFF_RESET_AFTER {
             backoff.reset();
             is_outage_logged = false;
         }
@@ -251,15 +253,15 @@ async fn keep_open(
         let delay = backoff.next(&mut rand::rng());
         tokio::time::sleep(delay).await;
 
-        // Discard stale messages queued during the backoff. Raft retransmits as needed.
+        // Drop stale messages queued during the backoff. Raft retransmits as needed.
         while queue.try_recv().is_ok() {}
     }
 }
 
 /// Probes a peer after a lost connection and reports if its process has exited.
-async fn report_if_exited(peer: Peer, reports: ReportFn) {
+async fn report_if_exited(peer: Peer, report_fn: ReportFn) {
     if has_process_exited(&peer.contact.address).await {
-        reports(Report::ProcessExited(peer.id));
+        report_fn(Report::ProcessExited(peer.id));
     }
 }
 
@@ -272,17 +274,17 @@ enum StreamEnd {
 }
 
 /// Sends messages on one stream until it breaks or is closed.
-async fn stream(
+async fn run_stream(
     local: &LocalReplica,
     peer: &Peer,
     first: Message,
     queue: &mut mpsc::Receiver<Message>,
 ) -> Result<StreamEnd, PeerError> {
-    let (requests, stream) = mpsc::channel(QUEUED_REQUESTS_MAX);
+    let (request_tx, request_rx) = mpsc::channel(QUEUED_REQUESTS_MAX);
     let mut client = peer.raft.clone();
-    let call = client.raft(ReceiverStream::new(stream));
+    let call = client.raft(ReceiverStream::new(request_rx));
     tokio::pin!(call);
-    let ended = |result: Result<_, tonic::Status>| match result {
+    let classify_end = |result: Result<_, tonic::Status>| match result {
         Err(status) => Err(classify(peer.id, &peer.contact.address, status)),
         Ok(_) => Ok(StreamEnd::Renew),
     };
@@ -293,7 +295,7 @@ async fn stream(
             Some(message) => message,
             None => tokio::select! {
                 biased;
-                result = &mut call => return ended(result),
+                result = &mut call => return classify_end(result),
                 message = queue.recv() => match message {
                     Some(message) => message,
                     None => break,
@@ -312,18 +314,18 @@ async fn stream(
         };
         tokio::select! {
             biased;
-            result = &mut call => return ended(result),
-            sent = requests.send(request) => {
+            result = &mut call => return classify_end(result),
+            sent = request_tx.send(request) => {
                 // The RPC owns the receiver, so a failed send means that the RPC has finished.
                 // Await it to find out why.
                 if sent.is_err() {
-                    return ended((&mut call).await);
+                    return classify_end((&mut call).await);
                 }
             }
         }
     }
 
-    drop(requests);
+    drop(request_tx);
     // Give the remaining messages a moment to be delivered. Errors are ignored because Raft
     // tolerates message loss.
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, call).await;
@@ -332,14 +334,14 @@ async fn stream(
 
 /// Encodes `first` and any queued messages, up to the batch limits.
 fn collect_batch(first: Message, queue: &mut mpsc::Receiver<Message>) -> Vec<Bytes> {
-    let mut size = 0;
+    let mut batch_bytes = 0;
     let mut messages = Vec::new();
     let mut next = Some(first);
     while let Some(message) = next {
         let message = Bytes::from(message.encode_to_vec());
-        size += message.len();
+        batch_bytes += message.len();
         messages.push(message);
-        let has_room = size < BATCH_BYTES_MAX && messages.len() < BATCH_MESSAGES_MAX;
+        let has_room = batch_bytes < BATCH_BYTES_TARGET && messages.len() < BATCH_MESSAGES_MAX;
         next = if has_room {
             queue.try_recv().ok()
         } else {

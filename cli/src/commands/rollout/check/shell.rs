@@ -51,7 +51,7 @@ pub(super) async fn run(command: String, rollout: Rollout) -> CheckResult {
     let mut output = Vec::new();
     let attempts = async {
         loop {
-            match attempt(&command, &rollout, &mut output).await {
+            match run_once(&command, &rollout, &mut output).await {
                 Ok(status) if status.code() == Some(EXIT_RETRY) => sleep(backoff).await,
                 result => return result,
             }
@@ -73,8 +73,12 @@ pub(super) async fn run(command: String, rollout: Rollout) -> CheckResult {
     }
 }
 
-async fn attempt(command: &str, rollout: &Rollout, output: &mut Vec<u8>) -> io::Result<ExitStatus> {
-    let mut shell = Shell(shell(command, rollout).spawn()?);
+async fn run_once(
+    command: &str,
+    rollout: &Rollout,
+    output: &mut Vec<u8>,
+) -> io::Result<ExitStatus> {
+    let mut shell = Shell(shell_command(command, rollout).spawn()?);
     let mut pipe = shell.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
 
     let copy = async {
@@ -137,7 +141,7 @@ fn environment(rollout: &Rollout) -> Vec<(&'static str, String)> {
     variables
 }
 
-fn shell(command: &str, rollout: &Rollout) -> Command {
+fn shell_command(command: &str, rollout: &Rollout) -> Command {
     let mut shell = Command::new("sh");
     shell
         .args(["-c", &format!("exec 2>&1\n{command}")])

@@ -15,7 +15,7 @@ use crate::output::table::{BAD, Cell, DIM, GOOD, NOTICE, PLACEHOLDER, PLAIN, Tab
 const HEADING_CHARS_MAX: usize = 10;
 
 /// Lists a plan's signals, with what each compares and its threshold.
-pub(in crate::commands::rollout) fn rules(signals: &[SignalRule]) -> String {
+pub(in crate::commands::rollout) fn render_rules(signals: &[SignalRule]) -> String {
     let mut text = wrapped(
         "signals:",
         DIM,
@@ -45,7 +45,7 @@ pub(in crate::commands::rollout) enum Detail {
 }
 
 /// Renders one target's analysis, which is empty until the first interval has been evaluated.
-pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) -> String {
+pub(super) fn render(rollout: &Rollout, target: &RolloutTarget, detail: Detail) -> String {
     let Some(analysis) = &target.analysis else {
         return String::new();
     };
@@ -71,10 +71,10 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
     }
 
     let step = format!("AT {}", Percent::from_basis_points(analysis.basis_points));
-    text += &table(&release_signals, &step, &headings);
+    text += &render_table(&release_signals, &step, &headings);
     // The `service` signal compares all traffic with the baseline rather than the canary with the
     // control, so it needs its own column headings.
-    text += &table(
+    text += &render_table(
         &service_signals,
         &step,
         &["ALL REQUESTS".to_owned(), "BASELINE".to_owned()],
@@ -85,15 +85,15 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget, detail: Detail) ->
     if !rollout.message.contains(&analysis.control_problem) {
         text += &wrapped("the control is worse:", BAD, &analysis.control_problem);
     }
-    text += &reasons(&shown, &rollout.message);
+    text += &render_explanations(&shown, &rollout.message);
 
-    text += &names(&collapsed, SignalVerdict::Pass, "pass:", GOOD);
-    text + &names(&collapsed, SignalVerdict::Skipped, "skipped:", DIM)
+    text += &render_signal_names(&collapsed, SignalVerdict::Pass, "pass:", GOOD);
+    text + &render_signal_names(&collapsed, SignalVerdict::Skipped, "skipped:", DIM)
 }
 
 /// Renders one row per metric, or nothing if `signals` is empty. `headings` label the two compared
 /// values.
-fn table(signals: &[&SignalResult], step: &str, headings: &[String; 2]) -> String {
+fn render_table(signals: &[&SignalResult], step: &str, headings: &[String; 2]) -> String {
     if signals.is_empty() {
         return String::new();
     }
@@ -102,7 +102,7 @@ fn table(signals: &[&SignalResult], step: &str, headings: &[String; 2]) -> Strin
     let mut table = Table::new(&["SIGNAL", "VERDICT", step, &value, &compared, ">THRESHOLD"]);
     for signal in signals {
         let (verdict, style) = verdict_label(signal);
-        let mut metrics = signal.metrics.iter().map(cells);
+        let mut metrics = signal.metrics.iter().map(metric_cells);
 
         let mut first = vec![signal.name.as_str().into(), Cell::styled(verdict, style)];
         first.extend(metrics.next().into_iter().flatten());
@@ -116,7 +116,7 @@ fn table(signals: &[&SignalResult], step: &str, headings: &[String; 2]) -> Strin
 }
 
 /// Renders the explanations that aren't already in `headline`, merging identical ones.
-fn reasons(signals: &[&SignalResult], headline: &str) -> String {
+fn render_explanations(signals: &[&SignalResult], headline: &str) -> String {
     let mut paragraphs: Vec<(String, &SignalResult)> = Vec::new();
     for signal in signals
         .iter()
@@ -138,7 +138,12 @@ fn reasons(signals: &[&SignalResult], headline: &str) -> String {
 }
 
 /// Lists the signals with the given verdict, or returns an empty string if there are none.
-fn names(signals: &[&SignalResult], verdict: SignalVerdict, label: &str, style: Style) -> String {
+fn render_signal_names(
+    signals: &[&SignalResult],
+    verdict: SignalVerdict,
+    label: &str,
+    style: Style,
+) -> String {
     let names: Vec<&str> = signals
         .iter()
         .filter(|signal| signal.verdict() == verdict)
@@ -160,7 +165,7 @@ fn verdict_label(signal: &SignalResult) -> (&'static str, Style) {
     }
 }
 
-fn cells(metric: &Metric) -> [Cell; 4] {
+fn metric_cells(metric: &Metric) -> [Cell; 4] {
     let format_value = |value: Option<f64>| match (value, metric.unit()) {
         (None, _) => PLACEHOLDER.to_owned(),
         (Some(count), MetricUnit::Count) => format_count(count as u64),

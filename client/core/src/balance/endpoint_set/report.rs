@@ -35,7 +35,7 @@ impl<C: Connection> EndpointSet<C> {
         };
 
         tracing::warn!(service, group, instance, ?duration, why, "instance ejected");
-        self.metrics.ejected(&change.group, reason);
+        self.metrics.record_ejection(&change.group, reason);
     }
 
     pub(super) fn update_metrics(&mut self, fallback: &Fallback) {

@@ -144,7 +144,7 @@ fn retry_avoids_endpoints_that_hang() {
     for hanging in 0..3 {
         let is_hanging = |endpoint: &FakeEndpoint| endpoint.number == hanging;
         let endpoint = picker.pick(0, None, is_hanging, now, &mut rng).unwrap();
-        (0..3).for_each(|_| endpoint.stats.request_started());
+        (0..3).for_each(|_| endpoint.stats.record_request_start());
     }
     let is_untried = |endpoint: &FakeEndpoint| endpoint.number != 0;
     let retries = (0..10_000).filter(|_| {
@@ -184,7 +184,7 @@ fn traffic_is_proportional_to_capacity_when_busy_or_idle() {
         let requests = (0..40_000).filter(|_| {
             let endpoint = pick(&picker, 0, &mut rng).unwrap();
             if is_loaded {
-                endpoint.stats.request_started();
+                endpoint.stats.record_request_start();
             }
             endpoint.number == 1
         });
@@ -206,14 +206,14 @@ fn identical_endpoints_share_low_traffic_evenly() {
         let now = Duration::from_millis(call * 20);
         in_flight.retain(|(end, latency, endpoint)| {
             if *end <= now {
-                endpoint.stats.request_ended();
+                endpoint.stats.record_request_end();
                 endpoint.stats.latency().record(started + *end, *latency);
             }
             *end > now
         });
         let endpoint = picker.pick(0, None, |_| true, started + now, &mut rng);
         let endpoint = endpoint.unwrap();
-        endpoint.stats.request_started();
+        endpoint.stats.record_request_start();
         counts[endpoint.number] += 1;
         let outlier = if rng.random_ratio(1, 100) { 45_000 } else { 0 };
         let latency = Duration::from_micros(rng.random_range(4_000..7_000) + outlier);

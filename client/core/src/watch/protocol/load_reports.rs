@@ -154,7 +154,7 @@ pub(super) fn report_interval(welcome: &wire::Welcome) -> Duration {
 }
 
 /// Returns a report containing only in-flight counts, or `None` if nothing is in flight.
-pub(super) fn requests_in_flight(watched: &WatchedService) -> Option<Request> {
+pub(super) fn in_flight_report(watched: &WatchedService) -> Option<Request> {
     let loads: Vec<wire::GroupLoad> = watched
         .loads()
         .in_flight()

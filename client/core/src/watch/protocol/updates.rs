@@ -51,8 +51,9 @@ impl WatchProtocol {
             return Ok(None);
         }
 
-        // An up-to-date replica's first response overrides even a higher local revision, which
-        // can't have come from this registry. Other replicas may simply be lagging.
+        // If an up-to-date replica's first response is older than our view, our view can't have
+        // come from this registry and must be replaced. An older response from any other replica
+        // may just mean that the replica is lagging.
         let force_replace = is_first && self.is_current;
         self.subscription(&service).has_state = true;
         // Only deltas can request a delayed ack, which `apply_delta` schedules.
@@ -68,7 +69,7 @@ impl WatchProtocol {
             Response::Delta(delta) => self.apply_delta(&service, known, &delta)?,
             Response::Absent(absent) => {
                 self.subscription(&service).awaiting_view = false;
-                self.absent(known, absent.revision, force_replace)
+                self.absent_state(known, absent.revision, force_replace)
             }
             Response::Unchanged(_) => {
                 // The replica assumes that we already have its view. If we don't, request it in
@@ -85,9 +86,9 @@ impl WatchProtocol {
         };
 
         if next_state.revision() < watched.state.revision() {
-            // Only revisions above `acked` are acknowledged, so reset it when the revision goes
-            // backward.
-            self.subscription(&service).acked = 0;
+            // Only revisions above `acked_revision` are acknowledged, so reset it when the
+            // revision goes backward.
+            self.subscription(&service).acked_revision = 0;
         }
         watched.state = next_state;
         Ok(Some(service))
@@ -103,7 +104,7 @@ impl WatchProtocol {
     fn schedule_ack(&mut self, service: &Arc<str>, known: &ViewState, delay: Duration) {
         let at = self.now + delay;
         let subscription = self.subscription(service);
-        if subscription.acked >= known.revision() || at < subscription.ack_at {
+        if subscription.acked_revision >= known.revision() || at < subscription.ack_at {
             subscription.ack_at = at;
         }
     }
@@ -216,7 +217,12 @@ impl WatchProtocol {
 
     /// Returns the new state for a service reported as unregistered, or `None` to keep the current
     /// state.
-    fn absent(&self, known: &ViewState, revision: u64, force_replace: bool) -> Option<ViewState> {
+    fn absent_state(
+        &self,
+        known: &ViewState,
+        revision: u64,
+        force_replace: bool,
+    ) -> Option<ViewState> {
         let cluster = self.cluster;
         let should_replace = match known {
             ViewState::Unknown => true,

@@ -66,14 +66,14 @@ async fn http1_response_restores_an_endpoint_whose_probe_is_stuck() {
     let subchannel = Arc::clone(&in_flight.endpoint().connection);
 
     // Without a permit, probes hang as if the server's accept queue were full.
-    let attempts = &subchannel.context.attempts;
-    attempts.forget_permits(attempts.available_permits());
+    let connect_permits = &subchannel.context.connect_permits;
+    connect_permits.forget_permits(connect_permits.available_permits());
     subchannel.report_unreachable();
     let has_failed = || subchannel.context.last_error.lock().is_some();
     until("the task to notice the failure", has_failed).await;
     assert_eq!(subchannel.state(), ConnectionState::Reconnecting);
 
-    in_flight.response_started(None);
+    in_flight.record_response_start(None);
     until("recovery", || subchannel.stats.is_connected()).await;
     drop(pick(&channel).await);
 }
@@ -88,8 +88,8 @@ async fn reconnects_back_off_when_goaway_refuses_every_stream() {
         }
     });
     let subchannel = Arc::clone(&pick(&channel).await.endpoint().connection);
-    let attempts = &subchannel.context.attempts;
-    let idle_permits = attempts.available_permits();
+    let connect_permits = &subchannel.context.connect_permits;
+    let idle_permits = connect_permits.available_permits();
 
     // While the clock stands still, no connection becomes stable and no backoff expires.
     tokio::time::pause();
@@ -110,7 +110,7 @@ async fn reconnects_back_off_when_goaway_refuses_every_stream() {
         refused > CONNECTS_WITHOUT_RESPONSE_MAX,
         "backed off after {refused}"
     );
-    let is_connecting = attempts.available_permits() < idle_permits;
+    let is_connecting = connect_permits.available_permits() < idle_permits;
     assert!(!is_connecting, "the next attempt didn't wait");
 
     tokio::time::resume();

@@ -28,7 +28,7 @@ pub(super) fn before_last_change(
         let after = &change.after;
         let rules = after
             .rules
-            .keep(|name| can_restore_rules(service, name, change.revision));
+            .filter_groups(|name| can_restore_rules(service, name, change.revision));
         if after.policy != current.policy || rules != current.rules {
             // An earlier rollback restored the weights but kept a newer policy or rules. Undo those
             // first.
@@ -38,9 +38,9 @@ pub(super) fn before_last_change(
         let Some((before, before_origin)) = change.before.as_ref().zip(change.before_origin) else {
             break;
         };
-        let earlier = restore_exact(service, before, before_origin)?;
-        if before.rules == after.rules || *earlier.route != *current {
-            return Ok(earlier);
+        let restored_route = restore_exact(service, before, before_origin)?;
+        if before.rules == after.rules || *restored_route.route != *current {
+            return Ok(restored_route);
         }
 
         // This change only affected rules that can't be restored, so keep looking further back.
@@ -99,7 +99,7 @@ fn restore_exact(
         ))
     });
 
-    let restored = route.keep_rules(|name| can_restore_rules(service, name, origin));
+    let restored = route.filter_rules(|name| can_restore_rules(service, name, origin));
     let omitted = route.rules.except(&restored.rules).map(|rule| {
         format!("rule `{rule}` was not restored because its group was rolled back or removed")
     });

@@ -52,9 +52,9 @@ pub(super) fn route_without(
     // a usable group (rule 2).
     let last_serving = service
         .history()
-        .find_map(|change| change.after.weights.keep(can_serve));
+        .find_map(|change| change.after.weights.filter_groups(can_serve));
     let before = raise.and_then(|raise| before_raise(service, current, raise));
-    let earlier = match (before, last_serving) {
+    let restored_route = match (before, last_serving) {
         (Some(before), _) if !weighted.any(|group| group.were_others_changed) => before,
         (Some(before), Some(last)) if before.route.weights == last => before,
         (Some(before), None) => before,
@@ -70,23 +70,30 @@ pub(super) fn route_without(
         (None, None) => return Err(no_other_group(service, current, raise)),
     };
 
-    limit_newer_releases(service, current, earlier, is_newer, has_instances, force)
+    limit_newer_releases(
+        service,
+        current,
+        restored_route,
+        is_newer,
+        has_instances,
+        force,
+    )
 }
 
 /// Applies rule 3, which keeps newer releases from gaining weight in a rollback.
 fn limit_newer_releases(
     service: &Service,
     current: &Route,
-    earlier: RestoredRoute,
+    restored_route: RestoredRoute,
     is_newer: impl Fn(&GroupName) -> bool,
     has_instances: impl Fn(&GroupName) -> bool,
     force: bool,
 ) -> Result<RestoredRoute, RollbackBlocked> {
-    let weights = &earlier.route.weights;
+    let weights = &restored_route.route.weights;
     let rises =
         |(name, weight): &(&GroupName, u32)| is_newer(name) && *weight > current.weights.get(name);
     let Some((group, weight)) = weights.iter().find(rises) else {
-        return Ok(earlier);
+        return Ok(restored_route);
     };
 
     // Capping the newer release only works if an older group has instances. Callers would send an
@@ -99,7 +106,7 @@ fn limit_newer_releases(
             let warning = format!("{group} is a newer release, so its share is unchanged");
             Ok(with_weights(current, weights, Some(warning)))
         }
-        _ if force => Ok(earlier),
+        _ if force => Ok(restored_route),
         _ => Err(RollbackBlocked::NewerRelease {
             service: service.name().clone(),
             group: group.clone(),
@@ -110,7 +117,7 @@ fn limit_newer_releases(
 
 fn with_weights(current: &Route, weights: Weights, warning: Option<String>) -> RestoredRoute {
     RestoredRoute {
-        route: Arc::new(current.next(weights)),
+        route: Arc::new(current.with_weights(weights)),
         origin: None,
         warnings: warning.into_iter().map(Notice::from).collect(),
     }
@@ -144,7 +151,7 @@ fn no_other_group(
 fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Option<RestoredRoute> {
     let before = raise.before.as_ref()?;
     let should_keep = |name: &GroupName| service.group(name).is_some_and(Group::can_be_restored);
-    let weights = before.weights.keep(should_keep)?;
+    let weights = before.weights.filter_groups(should_keep)?;
 
     let omitted = before.weights.iter().filter(|(name, _)| !should_keep(name));
     let warnings = omitted.map(|(name, weight)| {
@@ -158,7 +165,7 @@ fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Opti
 
     Some(RestoredRoute {
         warnings: warnings.map(Notice::from).collect(),
-        route: Arc::new(current.restored(weights, before)),
+        route: Arc::new(current.with_restored_weights(weights, before)),
         origin: raise.before_origin,
     })
 }

@@ -38,16 +38,17 @@ impl Registry {
         let plan = request.plan.starting_at(share);
         let has_controls = !canary.controls.is_empty();
 
-        let (service, _) = self.current(&requested.service, None)?;
+        let (service, _) = self.service_and_route(&requested.service, None)?;
         let previous = self.latest_analysis(service, &requested.group).cloned();
         if let Some(previous) = previous.as_ref().filter(|previous| previous.is_bake()) {
             if previous.is_live() && !request.replace {
                 let joined = self.extend_bake(at, previous, &plan);
-                return Ok(self.join(at, joined));
+                return Ok(self.joined_output(at, joined));
             }
 
-            // Never reuse a pass below 100%. The script is about to switch traffic based on the
-            // result, and the instances may have been redeployed since.
+            // Below 100%, the deploy script is about to switch traffic based on this result, and
+            // the instances may have been redeployed since the previous bake passed. Therefore,
+            // only reuse the result of a bake at 100%.
             let is_final = matches!(previous.state, State::Passed | State::NotAnalyzed)
                 && previous.has_all_traffic()
                 && share == WHOLE;
@@ -55,7 +56,7 @@ impl Registry {
                 && !request.replace
                 && !service.has_process_since(&requested.group, previous.revision);
             if is_final && (is_enough || !has_controls) {
-                return Ok(self.join(at, Arc::clone(previous)));
+                return Ok(self.joined_output(at, Arc::clone(previous)));
             }
         }
         if running.is_none() {
@@ -84,9 +85,9 @@ impl Registry {
             "replaced with another bake",
             &request.change,
         );
-        let mut output = self.no_change(at);
+        let mut output = self.unchanged_output(at);
         output.events = self.record_state(at, &bake, &request.change);
-        Ok(self.finish(at, bake, output))
+        Ok(self.store_with_outcome(at, bake, output))
     }
 
     /// Extends a running bake to cover a second request that differs only in duration or
@@ -112,7 +113,7 @@ impl Registry {
         }
 
         // The new revision invalidates a pass that the leader decided under the old plan.
-        self.store(
+        self.store_rollout(
             at,
             Rollout {
                 plan,
@@ -122,8 +123,8 @@ impl Registry {
     }
 
     /// Returns the output for a start request that joined an existing rollout.
-    pub(super) fn join(&mut self, at: Position, rollout: Arc<Rollout>) -> Output {
-        self.no_change(at).map(|routed| Outcome::Rollout {
+    pub(super) fn joined_output(&mut self, at: Position, rollout: Arc<Rollout>) -> Output {
+        self.unchanged_output(at).map(|routed| Outcome::Rollout {
             rollout,
             joined: true,
             routed,
@@ -145,11 +146,11 @@ impl Registry {
         let mut bake = Rollout::clone(running);
         bake.enter(State::TakenOver, operator_finding(reason, change), change);
         bake.changed_at = change.at.max(running.changed_at);
-        self.store(at, bake);
+        self.store_rollout(at, bake);
     }
 
     fn bake_canary(&self, requested: &NewCanary) -> Result<Canary, Rejection> {
-        let (service, route) = self.current(&requested.service, None)?;
+        let (service, route) = self.service_and_route(&requested.service, None)?;
         let group = service
             .group(&requested.group)
             .ok_or_else(|| unknown_group(service, &requested.group))?;

@@ -27,7 +27,11 @@ impl Registry {
             {
                 service.canary = canary;
                 service.revision = at.revision();
-                events.extend(service.changed().filter(|event| !events.contains(event)));
+                events.extend(
+                    service
+                        .change_event()
+                        .filter(|event| !events.contains(event)),
+                );
             }
         }
     }

@@ -29,7 +29,7 @@ impl Registry {
         let rollout = Arc::new(rollout);
         self.rollouts.store(Arc::clone(&rollout));
 
-        Ok(self.no_change(at).map(|routed| Outcome::Rollout {
+        Ok(self.unchanged_output(at).map(|routed| Outcome::Rollout {
             rollout,
             joined: false,
             routed,
@@ -39,7 +39,7 @@ impl Registry {
 
 impl Rollout {
     /// Queues a notification if the transition from `before` calls for one.
-    pub(super) fn notify(&mut self, before: Option<&Rollout>) {
+    pub(super) fn queue_transition_notification(&mut self, before: Option<&Rollout>) {
         let kind = match (before, self.state) {
             (_, State::NotAnalyzed) => return,
             (None, _) => NotificationKind::Started,

@@ -13,7 +13,7 @@ use crate::model::outcome::{Output, RouteUpdate};
 use crate::model::rejection::percent;
 use crate::model::revision::Position;
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
-use crate::model::route::shares;
+use crate::model::route::format_weights;
 use crate::model::state::Registry;
 
 impl Registry {
@@ -30,7 +30,7 @@ impl Registry {
         let target_rollout = newest.filter(|rollout| {
             rollout.is_live()
                 || (rollout.state == State::RolledBack
-                    && self.newest_route([&request.service]) <= rollout.revision)
+                    && self.newest_route_revision([&request.service]) <= rollout.revision)
         });
 
         let canary = target_rollout.and_then(|rollout| rollout.canary(&request.service));
@@ -87,7 +87,7 @@ impl Registry {
             // There is one warning per canary that still has traffic, so no warnings means that all
             // were rolled back.
             let is_complete = self.unanalyzed_canary_warnings(&rollout).is_empty();
-            self.end(at, rollout, is_complete, finding, change);
+            self.end_rollout(at, rollout, is_complete, finding, change);
         }
     }
 
@@ -183,7 +183,7 @@ impl Registry {
             warnings.extend(self.unanalyzed_canary_warnings(&rollout));
 
             let is_rolled_back = false;
-            self.end(at, rollout, is_rolled_back, finding, &request.change);
+            self.end_rollout(at, rollout, is_rolled_back, finding, &request.change);
         }
     }
 
@@ -227,7 +227,11 @@ impl Registry {
             return;
         }
 
-        let message = format!("{change} set {} to {}", change.service, shares(weights));
+        let message = format!(
+            "{change} set {} to {}",
+            change.service,
+            format_weights(weights)
+        );
 
         let rollouts: Vec<_> = self
             .rollouts
@@ -257,7 +261,7 @@ impl Registry {
                     .all(|canary| self.is_rolled_back(canary));
                 changed.route_revision = at.revision();
                 let final_change = rollout.automatic_change("", change.at);
-                self.end(at, changed, is_complete, finding, &final_change);
+                self.end_rollout(at, changed, is_complete, finding, &final_change);
             } else if rollout.is_open() {
                 // Don't tear down a control that is serving traffic again, and don't let a step
                 // back overwrite the new weights.
@@ -286,12 +290,12 @@ impl Registry {
                 rollout.finding = Finding::new(Cause::Restored, message);
             }
 
-            self.store(at, rollout);
+            self.store_rollout(at, rollout);
         }
     }
 
     /// Ends a rollout as either rolled back or taken over.
-    fn end(
+    fn end_rollout(
         &mut self,
         at: Position,
         mut rollout: Rollout,
@@ -305,7 +309,7 @@ impl Registry {
             State::TakenOver
         };
         rollout.enter(state, finding, change);
-        self.store(at, rollout);
+        self.store_rollout(at, rollout);
     }
 
     fn is_rolled_back(&self, canary: &Canary) -> bool {

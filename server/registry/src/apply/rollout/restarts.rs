@@ -29,7 +29,7 @@ impl Registry {
     }
 
     /// Removes the exit inferred for a SUSPECT instance that turned out to be alive.
-    pub(crate) fn forget_restart(&mut self, service: &ServiceName, id: &InstanceId) {
+    pub(crate) fn retract_restart(&mut self, service: &ServiceName, id: &InstanceId) {
         let Some((_, canary)) = self.analyzed_canary(service) else {
             return;
         };
@@ -70,14 +70,14 @@ impl Registry {
             Some(before) if before.suspect_since().is_none() => {}
             // The process only lost its lease and never actually exited.
             _ if request.instance.first_lease.is_some() => {
-                self.forget_restart(&request.service, id)
+                self.retract_restart(&request.service, id)
             }
             _ => {}
         }
     }
 
     /// Returns a synced instance's last exit, if a rollout still needs to record it.
-    pub(crate) fn new_exit(
+    pub(crate) fn unrecorded_exit(
         &self,
         service: &ServiceName,
         instance: &SyncedInstance,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use prost::bytes::Bytes;
 
 use crate::apply::rollout::operator_finding;
-use crate::apply::routing::unique;
+use crate::apply::routing::check_service_list;
 use crate::apply::shift::check_groups;
 use crate::model::command::{NewCanary, StartRollout, Target};
 use crate::model::event::Event;
@@ -28,7 +28,7 @@ impl Registry {
         request: &StartRollout,
     ) -> Result<Output, Rejection> {
         let services = request.canaries.iter().map(|canary| &canary.service);
-        let names = unique(services, "canaries")?;
+        let names = check_service_list(services, "canaries")?;
         request.plan.check()?;
         if request.plan.is_bake {
             return self.start_bake(at, request);
@@ -57,9 +57,9 @@ impl Registry {
             let is_replaced = |rollout: &Rollout| {
                 request.replace && rollout.is_live() && rollout.plan != request.plan
             };
-            let joinable = registry.joinable(&request.canaries);
+            let joinable = registry.find_joinable_rollout(&request.canaries);
             if let Some(rollout) = joinable.filter(|rollout| !is_replaced(rollout)) {
-                return Ok(registry.join(at, rollout));
+                return Ok(registry.joined_output(at, rollout));
             }
 
             // Work on a copy, because starting can fail after other rollouts have been rolled back.
@@ -71,7 +71,7 @@ impl Registry {
     }
 
     /// Returns the latest rollout if it covers all of these canaries and is live or still at 100%.
-    fn joinable(&self, request: &[NewCanary]) -> Option<Arc<Rollout>> {
+    fn find_joinable_rollout(&self, request: &[NewCanary]) -> Option<Arc<Rollout>> {
         let newest = self
             .rollouts
             .for_service(&request.first()?.service)
@@ -92,12 +92,12 @@ impl Registry {
         let mut teardown_events = Vec::new();
         if change.retry {
             for canary in &request.canaries {
-                teardown_events.extend(self.end_teardown(at, canary));
+                teardown_events.extend(self.cancel_teardown(at, canary));
             }
         }
 
         for canary in &request.canaries {
-            let (service, _) = self.current(&canary.service, None)?;
+            let (service, _) = self.service_and_route(&canary.service, None)?;
             check_groups(
                 service,
                 &Target::SwitchTo(canary.group.clone()),
@@ -137,7 +137,7 @@ impl Registry {
                 output.events.push(event);
             }
         }
-        Ok(self.finish(at, rollout, output))
+        Ok(self.store_with_outcome(at, rollout, output))
     }
 
     /// Cancels the teardown timers whose controls are already gone. No two timers share a control,
@@ -168,7 +168,8 @@ impl Registry {
     }
 
     pub(super) fn check_rollout_limit(&self) -> Result<(), Rejection> {
-        // Teardown timers don't count: they can run for weeks, and would block other services.
+        // A completed rollout can wait weeks for its teardown. Leave those rollouts out of the
+        // count, or they would keep other services from starting rollouts.
         let analyzed = self
             .rollouts
             .open()
@@ -186,11 +187,11 @@ impl Registry {
 
     /// Cancels a canary's teardown, so that a reverted deploy can reuse Pods that are still
     /// running.
-    fn end_teardown(&mut self, at: Position, canary: &NewCanary) -> Option<Event> {
+    fn cancel_teardown(&mut self, at: Position, canary: &NewCanary) -> Option<Event> {
         let service = self.service_mut(&canary.service)?;
         *service = service.without_teardown(&[&canary.group])?;
         service.revision = at.revision();
-        service.changed()
+        service.change_event()
     }
 
     /// Rolls back the services' live rollouts, or rejects the request if `replace` isn't set.
@@ -199,7 +200,7 @@ impl Registry {
         at: Position,
         request: &StartRollout,
     ) -> Result<Output<RouteUpdate>, Rejection> {
-        let mut output = self.no_change(at);
+        let mut output = self.unchanged_output(at);
         for NewCanary { service, group } in &request.canaries {
             if let Some(bake) = self.rollouts.live(service).filter(|live| live.is_bake())
                 && let Some(baked) = bake.canary(service)
@@ -231,7 +232,7 @@ impl Registry {
                 let mut live = Rollout::clone(live);
                 let finding = operator_finding("replaced with another rollout", &request.change);
                 output.append(self.roll_back(at, &mut live, finding, &request.change)?);
-                self.store(at, live);
+                self.store_rollout(at, live);
             }
         }
         Ok(output)
@@ -239,7 +240,7 @@ impl Registry {
 
     /// Creates a service's canary, using all other weighted groups as its controls.
     fn new_canary(&self, request: &NewCanary, at: Timestamp) -> Result<Canary, Rejection> {
-        let (service, route) = self.current(&request.service, None)?;
+        let (service, route) = self.service_and_route(&request.service, None)?;
         let weighted = route.weights.iter().map(|(group, _)| group.clone());
         let controls: Vec<_> = weighted.filter(|group| *group != request.group).collect();
         if controls.is_empty() {

@@ -28,12 +28,12 @@ impl Registry {
 
         let mut rollout = Rollout::clone(current);
         let finding = request.finding.clone();
-        let change = &rollout.automatic_change(&reason(&rollout, request), request.at);
+        let change = &rollout.automatic_change(&history_reason(&rollout, request), request.at);
         let is_running = rollout.is_live() && rollout.state != State::Paused;
 
         let output = match request.to {
-            Move::Stay if rollout.is_open() => self.no_change(at),
-            Move::Warn if rollout.is_under_analysis() => self.no_change(at),
+            Move::Stay if rollout.is_open() => self.unchanged_output(at),
+            Move::Warn if rollout.is_under_analysis() => self.unchanged_output(at),
             Move::Hold if is_running => {
                 self.set_state(at, &mut rollout, State::Held, finding, change)
             }
@@ -50,7 +50,7 @@ impl Registry {
                         request.at,
                     );
                 }
-                self.no_change(at)
+                self.unchanged_output(at)
             }
             Move::Continue if is_running => {
                 let state = rollout.running_state();
@@ -94,7 +94,7 @@ impl Registry {
                 rollout.can_step_back = false;
                 // If the analysis ended with a problem, leave the teardown to an operator.
                 rollout.awaits_teardown &= finding.cause == Cause::None;
-                self.no_change(at)
+                self.unchanged_output(at)
             }
             Move::RollBack if rollout.is_live() => {
                 self.check_roll_back(&rollout)?;
@@ -105,7 +105,7 @@ impl Registry {
                 if !finding.message.is_empty() {
                     rollout.finding.message.extend([". ", &finding.message]);
                 }
-                self.no_change(at)
+                self.unchanged_output(at)
             }
             _ => return Err(RolloutRejection::Changed.into()),
         };
@@ -119,7 +119,7 @@ impl Registry {
         }
 
         rollout.checkpoint = request.checkpoint.clone();
-        Ok(self.finish(at, rollout, output))
+        Ok(self.store_with_outcome(at, rollout, output))
     }
 
     /// Moves to a higher step if every group has enough capacity.
@@ -166,7 +166,7 @@ impl Rollout {
 }
 
 /// Returns the reason to record in the history for a move.
-fn reason(rollout: &Rollout, request: &MoveRollout) -> String {
+fn history_reason(rollout: &Rollout, request: &MoveRollout) -> String {
     match (request.to, rollout.step) {
         (Move::Advance, None) => "first step".to_owned(),
         (Move::Advance, Some(_)) => {

@@ -11,7 +11,7 @@ use crate::model::rejection::{Rejection, RolloutRejection, percent};
 use crate::model::request_record::{Operation, RequestRecord};
 use crate::model::revision::{Position, Revision};
 use crate::model::rollout::{Action, Canary, Cause, Finding, Rollout, State};
-use crate::model::route::shares;
+use crate::model::route::format_weights;
 use crate::model::state::Registry;
 
 impl Registry {
@@ -44,7 +44,7 @@ impl Registry {
             if let Some(check_output) = &request.check_output {
                 rollout.check_output.clone_from(check_output);
             }
-            Ok(registry.finish(at, rollout, output))
+            Ok(registry.store_with_outcome(at, rollout, output))
         })
     }
 
@@ -65,7 +65,8 @@ impl Registry {
         // Aborting a rolled-back rollout is a harmless repeat until the route changes again. After
         // that, the operator may be trying to undo the later change.
         let is_duplicate = rollout.state == State::RolledBack
-            && self.newest_route([&request.service]) <= rollout.route_revision.max(rollout.id);
+            && self.newest_route_revision([&request.service])
+                <= rollout.route_revision.max(rollout.id);
         if request.action != Action::Abort || is_named || rollout.is_live() || is_duplicate {
             return Ok(());
         }
@@ -77,7 +78,7 @@ impl Registry {
             service: request.service.clone(),
             canary: canary.group.clone(),
             weights: route
-                .map(|route| shares(&route.weights))
+                .map(|route| format_weights(&route.weights))
                 .unwrap_or_default(),
         })
     }
@@ -106,10 +107,12 @@ impl Registry {
         let change = &request.change;
         match (request.action, rollout.state) {
             (Action::Abort, State::RolledBack)
-            | (Action::Resume, State::Starting | State::Progressing) => Ok(self.no_change(at)),
+            | (Action::Resume, State::Starting | State::Progressing) => {
+                Ok(self.unchanged_output(at))
+            }
             (Action::PromoteAll, State::Completed) if self.is_in_effect(rollout) => {
                 rollout.can_step_back = false;
-                Ok(self.no_change(at))
+                Ok(self.unchanged_output(at))
             }
             (Action::Abort, _) if rollout.is_live() || self.is_in_effect(rollout) => {
                 self.roll_back(at, rollout, operator_finding("aborted", change), change)
@@ -167,9 +170,9 @@ impl Registry {
 
     /// Returns whether a finished rollout still has a canary with traffic, and no live successor.
     fn is_in_effect(&self, rollout: &Rollout) -> bool {
-        let is_free = |canary: &Canary| self.rollouts.live(&canary.service).is_none();
+        let has_no_live_rollout = |canary: &Canary| self.rollouts.live(&canary.service).is_none();
         let has_weight = |canary| self.canary_weight(canary) > 0;
-        rollout.canaries.iter().all(is_free) && rollout.canaries.iter().any(has_weight)
+        rollout.canaries.iter().all(has_no_live_rollout) && rollout.canaries.iter().any(has_weight)
     }
 }
 

@@ -19,7 +19,7 @@ impl Registry {
     ///
     /// There is always at least one command, which may be a no-op. Removals come last so that
     /// callers are never left without instances. `desired.remove` is ignored.
-    pub fn difference(&self, mut desired: SyncInstances) -> Vec<SyncInstances> {
+    pub fn plan_sync(&self, mut desired: SyncInstances) -> Vec<SyncInstances> {
         let mut put = std::mem::take(&mut desired.put);
         let mut remove: Vec<InstanceId> = Vec::new();
         if let Some(service) = self.service(&desired.service) {
@@ -32,8 +32,8 @@ impl Registry {
             remove.extend(gone.cloned());
 
             put.retain(|instance| {
-                !desired.is_registered(service, instance)
-                    || self.new_exit(service.name(), instance).is_some()
+                !desired.is_up_to_date(service, instance)
+                    || self.unrecorded_exit(service.name(), instance).is_some()
             });
         }
 
@@ -44,7 +44,10 @@ impl Registry {
             full: Vec::new(),
         };
         for instance in with_each_group_first(put) {
-            batches.reserve(bytes(&instance)).put.push(instance);
+            batches
+                .reserve(estimate_encoded_size(&instance))
+                .put
+                .push(instance);
         }
         for id in remove {
             batches.reserve(ID_BYTES_MAX).remove.push(id);
@@ -98,7 +101,7 @@ fn with_each_group_first(instances: Vec<SyncedInstance>) -> impl Iterator<Item =
 }
 
 /// Estimates an instance's encoded size.
-fn bytes(instance: &SyncedInstance) -> usize {
+fn estimate_encoded_size(instance: &SyncedInstance) -> usize {
     let texts = [
         instance.id.as_str(),
         instance.group.as_str(),

@@ -126,8 +126,8 @@ impl Plan {
         plan.steps.retain(|step| *step < share);
         plan.steps.push(share);
 
-        // A short bake needs a shorter analysis interval, and the interval is capped by the step
-        // time.
+        // The analysis interval is capped by the step time. For a short bake, lower the step time
+        // so that the bake still spans enough intervals to fill an analysis window.
         if plan.bake_seconds < plan.step_seconds {
             plan.step_seconds = (plan.bake_seconds / BAKE_INTERVALS_MIN).max(1);
         }

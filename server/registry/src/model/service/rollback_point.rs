@@ -72,7 +72,7 @@ impl Service {
         self.record_emptied_groups(change, &raised);
         self.record_other_group_changes(change);
 
-        if change.kind != ChangeKind::Rollback && change.raised().next().is_some() {
+        if change.kind != ChangeKind::Rollback && change.raised_groups().next().is_some() {
             self.last_raise = Some(LastRaise {
                 change: Arc::clone(change),
                 is_return: !raised.has_new,
@@ -83,7 +83,11 @@ impl Service {
             // change that first undid it.
             let has_no_weight = |name| change.after.weights.get(name) == 0;
             let undone_by = last.undone_by.take().unwrap_or_else(|| Arc::clone(change));
-            last.undone_by = last.change.raised().all(has_no_weight).then_some(undone_by);
+            last.undone_by = last
+                .change
+                .raised_groups()
+                .all(has_no_weight)
+                .then_some(undone_by);
         }
     }
 
@@ -106,7 +110,7 @@ impl Service {
         let capacity_before = self.baseline.map_or(serving, |needed| needed.min(serving));
 
         let mut raised = RaisedGroups::default();
-        for name in change.raised() {
+        for name in change.raised_groups() {
             let Some(group) = self.groups.get_mut(name) else {
                 continue;
             };
@@ -145,11 +149,11 @@ impl Service {
             _ => false,
         };
 
-        for name in change.emptied() {
+        for name in change.emptied_groups() {
             let was_raised_last = self
                 .last_raise
                 .as_ref()
-                .is_some_and(|last| last.change.raised().any(|other| other == name));
+                .is_some_and(|last| last.change.raised_groups().any(|other| other == name));
             if let Some(group) = self.groups.get_mut(name) {
                 group.was_undone = is_rollback || (was_raised_last && !raised.has_new);
                 group.was_replaced |= !group.was_undone;

@@ -245,7 +245,7 @@ impl Registry {
     }
 
     /// Returns the leases of all instances whose address another process has taken over.
-    pub fn with_reused_address(&self) -> Vec<LeaseKey> {
+    pub fn displaced_leases(&self) -> Vec<LeaseKey> {
         let mut claims = self.addresses().0.iter().peekable();
         let mut found = Vec::new();
         while let Some(claim) = claims.next() {

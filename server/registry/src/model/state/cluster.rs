@@ -50,7 +50,7 @@ impl Registry {
         change
     }
 
-    pub(crate) fn record_at(
+    pub(crate) fn record_cluster_change(
         &mut self,
         at: Position,
         description: String,

@@ -110,7 +110,7 @@ impl Registry {
     }
 
     /// Applies an operator's request to allow or deny a namespace.
-    pub(crate) fn update_allowed(
+    pub(crate) fn update_allowlist(
         &mut self,
         service: &ServiceName,
         from: &SourceNamespace,
@@ -130,7 +130,7 @@ impl Registry {
     }
 
     /// Returns whether an operator has edited the service's allowlist.
-    pub(crate) fn is_allowed_confirmed(&self, service: &ServiceName) -> bool {
+    pub(crate) fn is_allowlist_confirmed(&self, service: &ServiceName) -> bool {
         let allowed = self.cluster.allowed.get(service);
         allowed.is_some_and(|allowed| allowed.is_confirmed)
     }
@@ -144,7 +144,7 @@ impl Registry {
     }
 
     /// Deletes a service's allowlist, returning `false` if it had none.
-    pub(crate) fn forget_allowed(&mut self, service: &ServiceName) -> bool {
+    pub(crate) fn delete_allowlist(&mut self, service: &ServiceName) -> bool {
         // Check first, so that `make_mut` doesn't copy the cluster state unnecessarily.
         if !self.cluster.allowed.contains_key(service) {
             return false;

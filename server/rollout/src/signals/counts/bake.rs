@@ -37,7 +37,7 @@ pub(super) struct Bake {
 ///
 /// Differences below [`MARGIN_MIN`] are tolerated. Without that tolerance, 4% of identical releases
 /// were held at 10 requests per second.
-pub(super) fn excess(fault: Fault, step: &Totals) -> Option<Assessment> {
+pub(super) fn assess_excess(fault: Fault, step: &Totals) -> Option<Assessment> {
     let canary = step.canary.without_outlier();
     let control = step.control;
 
@@ -59,7 +59,7 @@ pub(super) fn excess(fault: Fault, step: &Totals) -> Option<Assessment> {
         Classification::Inconclusive,
         Errors::Elevated { fault, counts },
     );
-    assessment.add(caveat);
+    assessment.add_finding(caveat);
     Some(assessment)
 }
 
@@ -69,7 +69,7 @@ impl Bake {
         self.allowed = 0.0;
     }
 
-    pub(super) fn add(
+    pub(super) fn record(
         &mut self,
         canary: &Breakdown,
         tolerance: Option<Tolerance>,

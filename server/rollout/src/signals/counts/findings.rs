@@ -8,6 +8,9 @@ use crate::assessment::{Assessment, Classification, Context};
 use crate::finding::{Errors, Finding, Rates};
 use crate::statistics::outliers::PeerComparison;
 
+/// Requests that an outlier's peers must have served before they can be considered healthy.
+const PEER_REQUESTS_MIN: f64 = 30.0;
+
 impl Counts {
     /// Returns the method, if any, that causes most of the excess faults with under half the
     /// traffic.
@@ -29,7 +32,7 @@ impl Counts {
         method: Option<&str>,
     ) -> Assessment {
         let all = &self.state.all.step;
-        let minute = self.minute();
+        let minute = self.last_minute_totals();
         let method_entry = method.and_then(|method| self.state.methods.get_key_value(method));
         let (totals, is_last_minute) = match method_entry {
             Some((_, count)) => (&count.step, false),
@@ -85,7 +88,7 @@ impl Counts {
     }
 
     /// Reports a canary instance that is a confirmed outlier.
-    pub(super) fn faulty_instance(&self, context: &Context<'_>) -> Option<Assessment> {
+    pub(super) fn report_faulty_instance(&self, context: &Context<'_>) -> Option<Assessment> {
         let (id, PeerComparison { own, others }) = self.outliers.canary.confirmed().next()?;
         let instance = context
             .ready
@@ -105,8 +108,10 @@ impl Counts {
         let tolerated = self.state.all.step.threshold().unwrap_or(0.0) * others.requests;
         // Only suggest a drain if the other instances have enough traffic and look healthy. Add two
         // errors to allow for any that were excluded as cold-start errors.
-        if others.requests >= 30.0 && !significantly_exceeds(others.total + 2.0, tolerated) {
-            assessment.add(Finding::SuggestDrain(id.clone()));
+        if others.requests >= PEER_REQUESTS_MIN
+            && !significantly_exceeds(others.total + 2.0, tolerated)
+        {
+            assessment.add_finding(Finding::SuggestDrain(id.clone()));
         }
         Some(assessment)
     }

@@ -25,12 +25,13 @@ pub(super) struct Tails {
 /// requests.
 struct Percentile<'a> {
     tails: &'a Tails,
+    /// The current interval, counted from the first that this leader observed in the step.
     now: u32,
     ranks: Sides<f64>,
 }
 
 impl Tails {
-    pub(super) fn add(&mut self, now: u32, loads: Sides<&Load>) {
+    pub(super) fn record(&mut self, now: u32, loads: Sides<&Load>) {
         self.pending = Sides::from_fn(|side| self.pending[side].merge(*loads[side]));
         if Side::BOTH
             .iter()
@@ -108,7 +109,7 @@ impl Measurements for Percentile<'_> {
             let mut sum = Latencies::default();
             let window = self.tails.window.iter();
             for (_, loads) in window.filter(|(at, _)| ages.contains(&(self.now - at))) {
-                sum.add(&loads[side].latencies);
+                sum.merge(&loads[side].latencies);
             }
             sum.quantile(self.ranks[side]).map(millis)
         };
@@ -124,7 +125,7 @@ impl Measurements for Percentile<'_> {
     fn observations(&self, threshold: f64) -> Vec<Sides<f64>> {
         let threshold = Duration::from_micros((threshold * 1e3) as u64);
         let beyond = |load: &Load| {
-            load.latencies.requests_from(threshold) as f64 / load.latencies.requests() as f64
+            load.latencies.requests_at_or_above(threshold) as f64 / load.latencies.requests() as f64
         };
         let window = self.tails.window.iter();
         window

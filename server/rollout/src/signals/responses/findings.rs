@@ -11,25 +11,25 @@ impl Responses {
     pub(super) fn report_missing_feature(
         &self,
         classification: Classification,
-        lost_feature: Feature<'_>,
+        missing_feature: Feature<'_>,
     ) -> Assessment {
-        let Feature { method, name, .. } = lost_feature;
-        let step = &lost_feature.count.step;
+        let Feature { method, name, .. } = missing_feature;
+        let step = &missing_feature.count.step;
         let missing = Sides::new(step.canary.all.mean(), step.control.mean());
         let finding = Response::MissingFeature {
             method: method.to_owned(),
             feature: name.to_owned(),
             missing: missing.both(),
-            samples: lost_feature.count.all_steps.requests,
-            status: lost_feature.status,
+            samples: missing_feature.count.all_steps.requests,
+            status: missing_feature.status,
         };
         let mut assessment = Assessment::new(classification, finding);
 
         let others: Vec<String> = self
-            .ranked()
+            .ranked_features()
             .into_iter()
             .filter(|other| {
-                (other.method, other.status) == (method, lost_feature.status)
+                (other.method, other.status) == (method, missing_feature.status)
                     && other.name != name
                     && other.count.step.excess() > 0.0
             })
@@ -37,13 +37,13 @@ impl Responses {
             .collect();
         let ignored = if others.is_empty() { name } else { method };
         if !others.is_empty() {
-            assessment.add(Response::AlsoMissing(others));
+            assessment.add_finding(Response::AlsoMissing(others));
             if is_field(name) {
-                assessment.add(Response::MayBeErrors);
+                assessment.add_finding(Response::MayBeErrors);
             }
         }
 
-        assessment.add(match classification {
+        assessment.add_finding(match classification {
             Classification::WorseCount => Finding::SuggestIgnore {
                 signal: RESPONSES,
                 detail: Some(ignored.to_owned()),
@@ -80,15 +80,15 @@ impl Responses {
             .map(|(name, _)| name.clone())
             .collect();
         if !missed.is_empty() {
-            assessment.add(Response::NotSampled(missed));
+            assessment.add_finding(Response::NotSampled(missed));
         }
         assessment
     }
 
     /// Reports a canary instance that omits features significantly more often than its peers.
-    pub(super) fn faulty_instance(&self) -> Option<Assessment> {
+    pub(super) fn report_faulty_instance(&self) -> Option<Assessment> {
         let (id, PeerComparison { own, others }) = self.outliers.confirmed().next()?;
-        let ranked = self.ranked().into_iter();
+        let ranked = self.ranked_features().into_iter();
         let most = ranked.max_by(|a, b| a.count.step.excess().total_cmp(&b.count.step.excess()))?;
 
         let finding = Response::MissingOnInstance {
@@ -99,7 +99,7 @@ impl Responses {
             others: others.mean()?,
         };
         let mut assessment = Assessment::new(Classification::Suspected, finding);
-        assessment.add(Finding::SuggestDrain(id.clone()));
+        assessment.add_finding(Finding::SuggestDrain(id.clone()));
         Some(assessment)
     }
 }

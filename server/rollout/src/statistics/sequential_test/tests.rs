@@ -8,14 +8,14 @@ use serde_json::Value;
 use super::*;
 
 /// Adds an interval, with each side given as a `[faults, requests]` pair.
-fn add(test: &mut SequentialTest, canary: &Value, control: &Value) {
+fn record(test: &mut SequentialTest, canary: &Value, control: &Value) {
     let tally = |pair: &Value| {
         let [faults, requests] = [0, 1].map(|index| pair[index].as_f64().unwrap_or(0.0));
         Tally::new(faults, requests)
     };
     let (canary, control) = (tally(canary), tally(control));
     let requests = Sides::new(canary.requests, control.requests);
-    test.add(
+    test.record(
         Threshold::new(1.5, 0.001),
         &canary.into(),
         control,
@@ -31,11 +31,11 @@ fn evidence_agrees_with_the_vectors() {
     for rollout in rollouts {
         let mut test = SequentialTest::default();
         for control in rollout["before"].as_array().unwrap() {
-            add(&mut test, &Value::Null, control);
+            record(&mut test, &Value::Null, control);
         }
         test.start_step();
         for (index, interval) in rollout["intervals"].as_array().unwrap().iter().enumerate() {
-            add(&mut test, &interval["canary"], &interval["control"]);
+            record(&mut test, &interval["canary"], &interval["control"]);
             if interval["begins_step"] == true {
                 test.start_step();
             }

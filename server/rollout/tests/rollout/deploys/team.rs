@@ -182,7 +182,7 @@ impl Team {
             .analyzer
             .get_or_insert_with(|| (bake.id, Analyzer::new(&bake, &History::default())));
         analyzer.sync_step(&bake);
-        analyzer.add(&self.log.registry, &bake, &[load], self.log.now());
+        analyzer.record(&self.log.registry, &bake, &[load], self.log.now());
 
         let (to, finding) = analyzer.decide(&self.log.registry, &bake);
         let command = Command::MoveRollout(MoveRollout {

@@ -25,20 +25,21 @@ const IGNORED_DELTAS_MIN: usize = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Cookieless {
-    /// Keyed by the name in [`CallerId`].
+    /// Each host's recent requests, keyed by [`CallerId::name`].
     hosts: HashMap<String, Host>,
     /// Total number of requests stored across all hosts.
-    requests: usize,
+    request_count: usize,
 }
 
 #[derive(Debug, Default)]
 struct Host {
-    /// A random ID that distinguishes this ack from those on other replicas, which may be serving
-    /// different processes on the same host.
+    /// The random caller number that this replica reports for the host. Other replicas may be
+    /// serving different processes on the same host, so each replica uses its own number.
     number: u64,
     /// Requests received within the last [`LIST_LIFETIME`], oldest first.
     requests: VecDeque<Request>,
-    confirmed: u64,
+    /// The oldest revision that any process on the host may still be using.
+    acked_revision: u64,
     ignores_hashes: bool,
 }
 
@@ -46,6 +47,7 @@ struct Host {
 struct Request {
     /// The caller number in the cookie sent with the response.
     number: u64,
+    /// When the request arrived, measured from the replica's start.
     at: Duration,
     fetch: Fetch,
 }
@@ -69,7 +71,7 @@ impl Cookieless {
                 .map(|(index, _)| index);
             if let Some(index) = delta {
                 host.requests.remove(index);
-                self.requests -= 1;
+                self.request_count -= 1;
             }
         }
 
@@ -78,12 +80,12 @@ impl Cookieless {
             at: now,
             fetch,
         });
-        self.requests += 1;
+        self.request_count += 1;
 
         // Updating the ack scans all of the host's requests, so only do it eagerly for the first
         // request. `expire` handles the rest.
         if host.requests.len() == 1 {
-            host.update(now);
+            host.update_ack(now);
         }
     }
 
@@ -95,9 +97,9 @@ impl Cookieless {
             .iter()
             .position(|request| request.number == id.number)?;
         let request = host.requests.remove(index)?;
-        self.requests -= 1;
+        self.request_count -= 1;
 
-        host.update(now);
+        host.update_ack(now);
         if host.requests.is_empty() {
             self.hosts.remove(&id.name);
         }
@@ -109,10 +111,10 @@ impl Cookieless {
         self.hosts.retain(|_, host| {
             host.requests
                 .retain(|request| now < request.at + LIST_LIFETIME);
-            host.update(now);
+            host.update_ack(now);
             !host.requests.is_empty()
         });
-        self.requests = self.hosts.values().map(|host| host.requests.len()).sum();
+        self.request_count = self.hosts.values().map(|host| host.requests.len()).sum();
     }
 
     /// Returns whether this replica sent a list to the host within the last [`LIST_LIFETIME`].
@@ -128,8 +130,8 @@ impl Cookieless {
         self.hosts.contains_key(name)
     }
 
-    pub(super) fn requests(&self) -> usize {
-        self.requests
+    pub(super) fn request_count(&self) -> usize {
+        self.request_count
     }
 
     /// Returns one ack per host.
@@ -138,25 +140,25 @@ impl Cookieless {
             number: host.number,
             name,
             host: host.requests.back().map(|request| request.fetch.host),
-            revision: host.confirmed,
+            revision: host.acked_revision,
             ignores_hashes: host.ignores_hashes,
         })
     }
 }
 
 impl Host {
-    fn update(&mut self, now: Duration) {
+    fn update_ack(&mut self, now: Duration) {
         let settled = self
             .requests
             .iter()
             .filter(|request| !request.awaits_full_fetch(now));
 
-        // A client that wasn't sent a list is still using one of unknown age, so count its request
-        // as revision 0.
+        // If a response contained no list, the client is still using an earlier list of unknown
+        // age. Count such a request as revision 0.
         let revisions = settled
             .clone()
             .map(|request| request.fetch.sent.map_or(0, |sent| sent.revision));
-        self.confirmed = revisions.min().unwrap_or_default();
+        self.acked_revision = revisions.min().unwrap_or_default();
 
         let ignored = settled.filter(|request| request.fetch.is_mismatched_delta());
         self.ignores_hashes = ignored.count() >= IGNORED_DELTAS_MIN;

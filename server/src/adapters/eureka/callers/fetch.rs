@@ -17,9 +17,11 @@ pub(crate) struct Fetch {
     pub host: IpAddr,
     pub scope: Scope,
     pub has_cookie: bool,
+    /// Whether the client's load balancer caches the list. Clients declare that it doesn't by using
+    /// the `/eureka/uncached/` path.
     pub has_cache: bool,
     /// The sequence number in the request's cookie, if the cookie was issued for this list.
-    pub returned: Option<u64>,
+    pub cookie_sequence: Option<u64>,
     /// The version sent in the response, or `None` if the response contained no list.
     pub sent: Option<Version>,
     /// Whether the response is an error.
@@ -42,7 +44,7 @@ pub(crate) struct Version {
     pub revision: u64,
 }
 
-/// An ack inferred from a caller's requests.
+/// The revision that a caller is believed to be using, judging by its recent requests.
 #[derive(Debug)]
 pub(crate) struct Ack<'a> {
     pub number: u64,

@@ -59,7 +59,7 @@ pub const GATEWAY: &str = "*";
 
 /// Gateways report the source Pod for 1 in this many successful requests. Unsuccessful requests are
 /// always reported.
-pub(super) const ORIGIN_SAMPLE: u64 = 10;
+pub(super) const ORIGIN_SAMPLE_ONE_IN: u64 = 10;
 
 /// Builds an Envoy extension config. `kind` is the type name without the `envoy.extensions.`
 /// prefix.
@@ -148,7 +148,7 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     let any_code = |codes: &[(&str, u64)]| {
         let filters: Vec<Value> = codes
             .iter()
-            .map(|(op, code)| compare("status_code_filter", op, *code))
+            .map(|(op, code)| comparison_filter("status_code_filter", op, *code))
             .collect();
         json!({ "or_filter": { "filters": filters } })
     };
@@ -162,7 +162,7 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
         json!({ "counters": [stat(name, &key, None)] })
     };
 
-    let latency = latency();
+    let latency = latency_format();
     // Only routes that enable the Lua filter are named, so the name tells the reader whether
     // per-method series exist.
     let by_group = format!("||%ROUTE_NAME%|{STATUS}|{TARGET}");
@@ -177,7 +177,7 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     let methods = json!({ "counters": [
         stat("method_requests", &by_method, None),
         stat("method_micros", &by_method, Some(&latency)),
-        stat("method_body_micros", &by_method, Some(&body_time())),
+        stat("method_body_micros", &by_method, Some(&body_time_format())),
         stat("method_bytes", &by_method, Some("%BYTES_SENT%")),
     ] });
 
@@ -189,12 +189,15 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     let mut loggers = vec![
         logger(&[&ended, &has_response], requests),
         logger(&[&ended, &per_instance_filter(), &has_response], instances),
-        logger(&[&ended, &has_metadata("method"), &has_response], methods),
-        logger(&[&ended, &has_metadata("sample")], samples),
+        logger(
+            &[&ended, &metadata_key_filter("method"), &has_response],
+            methods,
+        ),
+        logger(&[&ended, &metadata_key_filter("sample")], samples),
         logger(&[&open], long_requests),
         logger(
             &[&ended, &no_response],
-            by_wait("cancelled", &cancel_wait()),
+            by_wait("cancelled", &cancel_wait_format()),
         ),
     ];
 
@@ -203,7 +206,7 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
             format!("||%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%|{STATUS}|{TARGET}");
         let sampled = json!({ "runtime_filter": {
             "runtime_key": "trimtab.origin_sample",
-            "percent_sampled": { "numerator": 100 / ORIGIN_SAMPLE },
+            "percent_sampled": { "numerator": 100 / ORIGIN_SAMPLE_ONE_IN },
             "use_independent_randomness": true,
         } });
         let successes = json!({ "counters": [
@@ -222,7 +225,7 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
         // In-flight requests are logged once per second, so a one-second window counts each of them
         // once. The window opens 100 ms before the threshold because Envoy's timers can fire early.
         let [window_start, window_end] = [("GE", millis - 100), ("LE", millis + 899)]
-            .map(|(op, ms)| compare("duration_filter", op, ms));
+            .map(|(op, ms)| comparison_filter("duration_filter", op, ms));
         loggers.push(logger(
             &[&open, &no_response, &window_start, &window_end],
             by_wait("waiting", &millis.to_string()),
@@ -233,7 +236,7 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
 }
 
 /// Builds a log filter that matches requests for which the Lua filter set `key`.
-fn has_metadata(key: &str) -> Value {
+fn metadata_key_filter(key: &str) -> Value {
     let matcher = json!({
         "filter": "trimtab",
         "path": [{ "key": key }],
@@ -256,8 +259,8 @@ fn per_instance_filter() -> Value {
     ] } });
 
     json!({ "or_filter": { "filters": [
-        has_metadata("method"),
-        compare("status_code_filter", "GE", 300),
+        metadata_key_filter("method"),
+        comparison_filter("status_code_filter", "GE", 300),
         { "response_flag_filter": {} },
         grpc_error,
     ] } })
@@ -268,7 +271,7 @@ fn per_instance_filter() -> Value {
 ///
 /// If the instance responds before the request ends, the time is measured from the request's start.
 /// For Envoy's local replies, the value is just a placeholder.
-fn latency() -> String {
+fn latency_format() -> String {
     let since =
         |start| json!({ "command": "COMMON_DURATION", "param": format!("{start}:DS_TX_BEG:us") });
     let operators = json!({ "operators": [since("US_TX_END"), since("US_TX_BEG"), "DURATION"] });
@@ -279,12 +282,12 @@ fn latency() -> String {
 /// microseconds.
 ///
 /// If the response is reset or closed early, the value is just a placeholder.
-fn body_time() -> String {
+fn body_time_format() -> String {
     let body = json!({ "command": "COMMON_DURATION", "param": "DS_TX_BEG:US_RX_END:us" });
     format!("%COALESCE({})%", json!({ "operators": [body, "DURATION"] }))
 }
 
-fn cancel_wait() -> String {
+fn cancel_wait_format() -> String {
     let cases: String = CANCEL_WAITS_MS
         .iter()
         .rev()
@@ -293,7 +296,7 @@ fn cancel_wait() -> String {
     format!("%CEL({cases}0)%")
 }
 
-fn compare(filter: &str, op: &str, value: u64) -> Value {
+fn comparison_filter(filter: &str, op: &str, value: u64) -> Value {
     json!({ filter: { "comparison": { "op": op, "value": { "default_value": value } } } })
 }
 

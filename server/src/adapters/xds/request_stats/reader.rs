@@ -13,7 +13,7 @@ use trimtab_proto::requests::{BUCKET_SETS, Outcome, Status, method};
 use trimtab_proto::xds::v1::{ExportMetricsServiceRequest, HistogramDataPoint, KeyValue};
 use trimtab_registry::name::ServiceName;
 
-use super::config::ORIGIN_SAMPLE;
+use super::config::ORIGIN_SAMPLE_ONE_IN;
 use crate::adapters::xds::names;
 use crate::adapters::xds::report::{Report, Target};
 use crate::callers::reports::hang_limits::HangLimits;
@@ -43,7 +43,8 @@ struct Key<'a> {
     cluster: &'a str,
 }
 
-/// Converts an export to a report, ignoring unrecognized series.
+/// Converts an export to a report, ignoring unrecognized series. `now` is the time since the
+/// replica started.
 pub(in crate::adapters::xds) fn read(
     now: Duration,
     export: &ExportMetricsServiceRequest,
@@ -66,14 +67,16 @@ pub(in crate::adapters::xds) fn read(
     {
         if let Some(key) = Key::parse(&point.attributes)
             && let Some(target) = Target::find(key.cluster, key.group, &latest)
-            && let Some(timed) = latencies(point)
+            && let Some(timed) = parse_latencies(point)
         {
             if key.status.outcome() == Outcome::Success {
-                hangs
-                    .waits(target.service())
-                    .add_responses(now, &target.group, &timed.latencies);
+                hangs.latencies_mut(target.service()).add_responses(
+                    now,
+                    &target.group,
+                    &timed.latencies,
+                );
             }
-            count_requests(&mut report, &key, &target, timed);
+            record_histogram(&mut report, &key, &target, timed);
         }
     }
 
@@ -85,9 +88,9 @@ pub(in crate::adapters::xds) fn read(
                 && let Some(target) = targets
                     .entry((key.cluster, key.group))
                     .or_insert_with(|| Target::find(key.cluster, key.group, &latest))
-                && let Some(status) = status(now, hangs, &metric.name, &key, target)
+                && let Some(status) = status_to_record(now, hangs, &metric.name, &key, target)
             {
-                count(
+                record_counter(
                     &mut report,
                     &metric.name,
                     &Key { status, ..key },
@@ -105,7 +108,7 @@ pub(in crate::adapters::xds) fn read(
 ///
 /// A hanging request is counted while it's still in flight, so its eventual cancellation is
 /// skipped.
-fn status(
+fn status_to_record(
     now: Duration,
     hangs: &mut HangLimits,
     metric: &str,
@@ -116,10 +119,12 @@ fn status(
     match (metric, key.wait()) {
         ("trimtab.waiting", wait) => {
             let wait = wait?;
-            hangs.waits(service).add_waiting(now, &target.group);
+            hangs
+                .latencies_mut(service)
+                .record_pending_request(now, &target.group);
             (wait == hangs.limit(service)).then_some(Status::TIMEOUT)
         }
-        ("trimtab.cancelled", Some(wait)) if hangs.waits(service).is_unusual(wait) => {
+        ("trimtab.cancelled", Some(wait)) if hangs.latencies_mut(service).is_unusual_wait(wait) => {
             (wait < hangs.limit(service)).then_some(Status::TIMEOUT)
         }
         ("trimtab.cancelled", _) => Some(Status::CANCELED),
@@ -128,14 +133,14 @@ fn status(
 }
 
 /// Records a data point from the latency histogram, which covers every request that got a response.
-fn count_requests(report: &mut Report, key: &Key<'_>, target: &Target, timed: Load) {
+fn record_histogram(report: &mut Report, key: &Key<'_>, target: &Target, timed: Load) {
     let status = key.status;
     let requests = timed.latencies.requests();
 
     if status == Status::NO_INSTANCE {
         report.add_dropped(target, requests);
     } else {
-        let load = load(status, requests, status.is_overload());
+        let load = load_with_status(status, requests, status.is_overload());
         let is_success = status.outcome() == Outcome::Success;
         report.add_to_group(target, if is_success { load.merge(timed) } else { load });
     }
@@ -152,25 +157,33 @@ fn count_requests(report: &mut Report, key: &Key<'_>, target: &Target, timed: Lo
 }
 
 /// Adds a counter's value to the report, dispatching on the metric name.
-fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
+fn record_counter(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
     let status = key.status;
     let mut sums = Sums::default();
     match metric {
         "trimtab.open" => return report.add_in_flight(target, value),
         "trimtab.instance_requests" if status != Status::NO_INSTANCE => {
             let is_ambiguous = false;
-            return report.add_to_instance(target, key.sub_zone, load(status, value, is_ambiguous));
+            return report.add_to_instance(
+                target,
+                key.sub_zone,
+                load_with_status(status, value, is_ambiguous),
+            );
         }
         "trimtab.instance_micros" if status.outcome() == Outcome::Success => {
             return report.add_instance_latency(target, key.sub_zone, Duration::from_micros(value));
         }
         "trimtab.origin_successes" | "trimtab.origin_micros" | "trimtab.origin_others" => {
-            return count_origin(report, metric, key, target, value);
+            return record_origin(report, metric, key, target, value);
         }
-        "trimtab.samples" => return report.add_samples(target, key.sampled(), value),
+        "trimtab.samples" => return report.add_samples(target, key.sample_key(), value),
         "trimtab.cancelled" | "trimtab.waiting" => {
             let is_ambiguous = true;
-            report.add_requests(target, key.sub_zone, load(status, value, is_ambiguous));
+            report.add_requests(
+                target,
+                key.sub_zone,
+                load_with_status(status, value, is_ambiguous),
+            );
             sums.requests = value;
         }
         "trimtab.method_requests" => sums.requests = value,
@@ -187,12 +200,12 @@ fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, valu
 ///
 /// The two origin loggers overlap. To avoid double counting, successes are only taken from the
 /// sampled logger, and all other statuses from the unsampled one.
-fn count_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
+fn record_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
     let Ok(host) = key.extra.parse() else {
         return;
     };
 
-    let estimate = value.saturating_mul(ORIGIN_SAMPLE);
+    let estimate = value.saturating_mul(ORIGIN_SAMPLE_ONE_IN);
     let requests = match (metric, key.status.outcome() == Outcome::Success) {
         ("trimtab.origin_successes", true) => Requests::from_successes(estimate, Duration::ZERO),
         ("trimtab.origin_micros", true) => {
@@ -215,7 +228,7 @@ fn count_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Targe
 ///
 /// `is_ambiguous` marks failures that a healthy instance can also produce, such as when callers
 /// exceed a rate limit or abandon a long poll.
-fn load(status: Status, requests: u64, is_ambiguous: bool) -> Load {
+fn load_with_status(status: Status, requests: u64, is_ambiguous: bool) -> Load {
     let load = Load::from_status(status, requests);
     Load {
         ambiguous_errors: if is_ambiguous { load.errors } else { 0 },
@@ -224,7 +237,7 @@ fn load(status: Status, requests: u64, is_ambiguous: bool) -> Load {
     }
 }
 
-fn latencies(point: &HistogramDataPoint) -> Option<Load> {
+fn parse_latencies(point: &HistogramDataPoint) -> Option<Load> {
     let counts: Option<Vec<u32>> = point
         .bucket_counts
         .iter()
@@ -273,7 +286,7 @@ impl Key<'_> {
     }
 
     /// Parses the output of `compare` in `response_features.lua`.
-    fn sampled(&self) -> SampleKey {
+    fn sample_key(&self) -> SampleKey {
         let mut parts = self.extra.split(',');
         let body = parts.next();
         SampleKey {

@@ -22,7 +22,7 @@ use crate::adapters::xds::user_agent::{EJECTED_PERCENT_MAX, Feature, UserAgent};
 
 /// How often clients check for expired ejections. gRPC clients also measure error rates over this
 /// interval.
-const INTERVAL: Duration = Duration::from_secs(1);
+const DETECTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum ejection time, unless the base ejection time is longer. Matches the client crate.
 const EJECTION_MAX: Duration = Duration::from_secs(300);
@@ -36,13 +36,13 @@ const UNREACHABLE_EJECTION_MAX: Duration = Duration::from_secs(10);
 ///
 /// gRPC clients can't track consecutive failures, so they use this instead. The threshold is high
 /// because they also count client errors.
-const FAILED_PERCENT: u32 = 99;
+const FAILURE_PERCENT_THRESHOLD: u32 = 99;
 
 /// Maximum hash ring size. Envoy's default lets the ring grow to 8 million entries when weights
 /// vary widely.
 const RING_SIZE_MAX: u64 = 65_536;
 
-const POLICIES: &str = "type.googleapis.com/envoy.extensions.load_balancing_policies";
+const POLICY_TYPE_PREFIX: &str = "type.googleapis.com/envoy.extensions.load_balancing_policies";
 
 /// The subset of a service's policy that is encoded in a cluster resource.
 ///
@@ -80,7 +80,8 @@ impl ClusterPolicy {
     /// instances.
     pub fn fallbacks_max(self, instances: usize) -> usize {
         self.outliers.map_or(usize::MAX, |outliers| {
-            instances * EJECTED_PERCENT_MAX as usize / percent(outliers) as usize - instances
+            instances * EJECTED_PERCENT_MAX as usize / max_ejection_percent(outliers) as usize
+                - instances
         })
     }
 
@@ -113,11 +114,11 @@ impl ClusterPolicy {
     }
 
     fn outlier_detection(self, user_agent: UserAgent) -> OutlierDetection {
-        // The base config ejects every instance that can't be connected to, which only Envoy
-        // enforces. Success rate ejection is disabled because a single error triggers it when the
-        // other instances have none.
+        // The base config only ejects instances after connection failures, a setting that gRPC
+        // clients ignore. Success rate ejection is disabled, because it would eject an instance for
+        // a single error if all the other instances were error-free.
         let unreachable = OutlierDetection {
-            interval: INTERVAL.try_into().ok(),
+            interval: DETECTION_INTERVAL.try_into().ok(),
             base_ejection_time: UNREACHABLE_EJECTION.try_into().ok(),
             max_ejection_time: UNREACHABLE_EJECTION_MAX.try_into().ok(),
             max_ejection_percent: Some(100),
@@ -137,12 +138,12 @@ impl ClusterPolicy {
             max_ejected_percent: _,
             base_ejection,
         } = outliers;
-        let first = Duration::from_millis(base_ejection.as_millis());
+        let base_time = Duration::from_millis(base_ejection.as_millis());
         let failures = Some(consecutive_failures.get());
         let common = OutlierDetection {
-            base_ejection_time: first.try_into().ok(),
-            max_ejection_time: first.max(EJECTION_MAX).try_into().ok(),
-            max_ejection_percent: Some(percent(outliers)),
+            base_ejection_time: base_time.try_into().ok(),
+            max_ejection_time: base_time.max(EJECTION_MAX).try_into().ok(),
+            max_ejection_percent: Some(max_ejection_percent(outliers)),
             ..unreachable
         };
 
@@ -157,7 +158,7 @@ impl ClusterPolicy {
         } else {
             OutlierDetection {
                 enforcing_failure_percentage: Some(100),
-                failure_percentage_threshold: Some(FAILED_PERCENT),
+                failure_percentage_threshold: Some(FAILURE_PERCENT_THRESHOLD),
                 failure_percentage_request_volume: failures,
                 // Never eject the only instance that is receiving traffic.
                 failure_percentage_minimum_hosts: Some(2),
@@ -167,7 +168,7 @@ impl ClusterPolicy {
     }
 }
 
-fn percent(outliers: OutlierPolicy) -> u32 {
+fn max_ejection_percent(outliers: OutlierPolicy) -> u32 {
     outliers.max_ejected_percent.get().min(EJECTED_PERCENT_MAX)
 }
 
@@ -186,7 +187,7 @@ fn balancer(name: &str, value: Vec<u8>) -> LoadBalancingPolicy {
     let extension = PolicyExtension {
         name: name.to_owned(),
         typed_config: Some(prost_types::Any {
-            type_url: format!("{POLICIES}.{name}"),
+            type_url: format!("{POLICY_TYPE_PREFIX}.{name}"),
             value,
         }),
     };
@@ -227,7 +228,7 @@ mod tests {
                 EjectedPercent::new("", requested).expect("valid");
             let all = instances + ClusterPolicy::new(&policy, instances).fallbacks_max(instances);
             // gRPC clients round up, Envoy rounds down.
-            let ejected = (all * percent(policy.outliers) as usize).div_ceil(100);
+            let ejected = (all * max_ejection_percent(policy.outliers) as usize).div_ceil(100);
             assert!(ejected < instances, "{requested}% of {instances}");
         }
     }

@@ -74,14 +74,14 @@ fn path_prefix(prefix: &str) -> RouteMatch {
 /// Commas also count as separators, because clients use them to join repeated headers.
 fn cookie_pattern(name: &str, value: &ValueMatch) -> String {
     let rest = match value {
-        ValueMatch::Exact(text) => format!(r"{}[ \t]*(?:[;,].*)?", escaped(text)),
-        ValueMatch::Prefix(text) => format!("{}.*", escaped(text)),
+        ValueMatch::Exact(text) => format!(r"{}[ \t]*(?:[;,].*)?", escape_regex(text)),
+        ValueMatch::Prefix(text) => format!("{}.*", escape_regex(text)),
         ValueMatch::Present => ".*".to_owned(),
     };
-    format!(r"(?:.*[;,])?[ \t]*{}={rest}", escaped(name))
+    format!(r"(?:.*[;,])?[ \t]*{}={rest}", escape_regex(name))
 }
 
-fn escaped(text: &str) -> String {
+fn escape_regex(text: &str) -> String {
     let mut escaped = String::new();
     for character in text.chars() {
         if r"\.+*?()|[]{}^$".contains(character) {

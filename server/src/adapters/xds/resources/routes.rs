@@ -42,7 +42,7 @@ pub struct Host<'a> {
 /// requests and some of them would reject it.
 pub fn route(host: Host<'_>, edge: Option<&EdgeConfig>) -> Resource {
     let route = match edge {
-        Some(edge) => for_envoy(host.service, single_service_hosts(host, edge), edge),
+        Some(edge) => envoy_route_config(host.service, single_service_hosts(host, edge), edge),
         None => RouteConfiguration {
             name: host.service.to_owned(),
             virtual_hosts: vec![VirtualHost {
@@ -66,7 +66,10 @@ pub fn edge_route(hosts: &[Host<'_>], edge: &EdgeConfig) -> Resource {
             services.chain(groups).collect()
         }
     };
-    Resource::new(Type::Route, &for_envoy(EDGE_ROUTE, virtual_hosts, edge))
+    Resource::new(
+        Type::Route,
+        &envoy_route_config(EDGE_ROUTE, virtual_hosts, edge),
+    )
 }
 
 /// Builds the virtual hosts for an Envoy that proxies a single service.
@@ -107,20 +110,20 @@ fn service_host(host: Host<'_>) -> VirtualHost {
     let routing = host.routing;
     let mut routes = Vec::new();
     for (rule, split) in &routing.rules {
-        routes.push(forward(matchers::condition(rule), split));
+        routes.push(forwarding_route(matchers::condition(rule), split));
     }
 
     // grpc-java treats the end of a range as inclusive, so a boundary bucket matches two ranges.
     // List them in descending order so that the correct, higher range wins.
     for (range, split) in routing.buckets.iter().rev() {
-        routes.push(forward(matchers::buckets(range), split));
+        routes.push(forwarding_route(matchers::buckets(range), split));
     }
 
     // The weighted route matches every request, so the announced clusters after it receive no
     // traffic.
     for split in [&routing.weights, &routing.announced] {
         if !split.is_empty() {
-            routes.push(forward(matchers::any_request(), split));
+            routes.push(forwarding_route(matchers::any_request(), split));
         }
     }
 
@@ -153,14 +156,14 @@ fn with_settings(mut virtual_host: VirtualHost, host: Host<'_>, edge: &EdgeConfi
     }
 
     if edge.exports_requests {
-        details::add(&mut virtual_host.routes, host);
+        details::enable_where_needed(&mut virtual_host.routes, host);
     }
     virtual_host
 }
 
 fn group_hosts(host: Host<'_>, edge: &EdgeConfig) -> impl Iterator<Item = VirtualHost> {
     host.routing.group_names.iter().map(move |(name, split)| {
-        let route = forward(matchers::any_request(), split);
+        let route = forwarding_route(matchers::any_request(), split);
         with_settings(virtual_host(name.as_str(), vec![route]), host, edge)
     })
 }
@@ -174,7 +177,11 @@ fn virtual_host(name: &str, routes: Vec<Route>) -> VirtualHost {
     }
 }
 
-fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> RouteConfiguration {
+fn envoy_route_config(
+    name: &str,
+    mut hosts: Vec<VirtualHost>,
+    edge: &EdgeConfig,
+) -> RouteConfiguration {
     let has_looped = HeaderMatchSpecifier::StringMatch(StringMatcher {
         contains: "1".repeat(HOPS_MAX),
         ..StringMatcher::default()
@@ -237,7 +244,7 @@ fn direct_response(matcher: RouteMatch, status: StatusCode, reason: &str) -> Rou
     }
 }
 
-fn forward(matcher: RouteMatch, split: &Split) -> Route {
+fn forwarding_route(matcher: RouteMatch, split: &Split) -> Route {
     let clusters = split.iter().map(|(name, weight)| ClusterWeight {
         name: name.clone(),
         weight: Some(*weight),

@@ -24,7 +24,7 @@ impl Stream {
         let mut contents = BTreeMap::new();
         for name in &subscription.names {
             let content = match names::group(name) {
-                Some(_) => known(cluster(name)),
+                Some(_) => content_without_revision(cluster(name)),
                 None => Content::Unknown,
             };
             contents.insert(name.clone(), content);
@@ -48,7 +48,7 @@ impl Stream {
                         || subscription.was_sent(name)
                 };
                 for name in offered.chain(state.retained.keys()).filter(is_needed) {
-                    contents.insert(name.clone(), known(cluster(name)));
+                    contents.insert(name.clone(), content_without_revision(cluster(name)));
                 }
             }
         }
@@ -95,7 +95,7 @@ impl Stream {
             }
             // Retained clusters keep their last endpoints. If those came from a previous stream,
             // send nothing so that the client keeps its copy.
-            (_, Some(Some(retained))) => known(Resource::clone(retained)),
+            (_, Some(Some(retained))) => content_without_revision(Resource::clone(retained)),
             (_, Some(None)) => Content::Unchanged,
             // The cluster belongs to an older route, and the client will drop it once it accepts
             // the new one.
@@ -123,7 +123,9 @@ impl Stream {
                 .as_ref()
                 .and_then(|service| self.services.get(service));
             let content = match (&service, state.and_then(|state| state.snapshot.as_ref())) {
-                (Some(service), Some(_)) => known(resources::listener(name, service.as_str())),
+                (Some(service), Some(_)) => {
+                    content_without_revision(resources::listener(name, service.as_str()))
+                }
                 _ => Content::Unknown,
             };
             (name.clone(), content)
@@ -134,7 +136,10 @@ impl Stream {
             && let Some(client) = &self.client
         {
             let listeners = resources::edge_listeners(&client.edge);
-            contents.extend(listeners.map(|(name, listener)| (name.to_owned(), known(listener))));
+            contents.extend(
+                listeners
+                    .map(|(name, listener)| (name.to_owned(), content_without_revision(listener))),
+            );
         }
         contents
     }
@@ -156,7 +161,7 @@ impl Stream {
         let envoy = self.client.as_ref().filter(|client| client.is_envoy());
         let edge = envoy.map(|envoy| &envoy.edge);
         match service.as_ref().and_then(|service| self.host(service)) {
-            Some(host) => known(resources::route(host, edge)),
+            Some(host) => content_without_revision(resources::route(host, edge)),
             None => Content::Unknown,
         }
     }
@@ -173,16 +178,16 @@ impl Stream {
             return Content::Unknown;
         };
         let hosts: Vec<Host<'_>> = self
-            .edge()
+            .edge_services()
             .iter()
             .filter_map(|service| self.host(service))
             .collect();
-        known(resources::edge_route(&hosts, &client.edge))
+        content_without_revision(resources::edge_route(&hosts, &client.edge))
     }
 }
 
 /// Wraps a resource that isn't tied to a revision.
-fn known(resource: Resource) -> Content {
+fn content_without_revision(resource: Resource) -> Content {
     let sent = SentVersion {
         version: resource.version,
         revision: 0,

@@ -38,7 +38,7 @@ fn snapshot(catalog: &Catalog) -> ServiceSnapshot {
         &catalog.view(),
         audience,
         &Preferences::default(),
-        Address::numeric,
+        Address::socket_addr,
     )
 }
 
@@ -183,7 +183,7 @@ fn cluster_without_instances_is_emptied_after_a_minute() {
         publish(&mut caller, START, &catalog);
         caller.settle(START);
         assert!(caller.can_call());
-        assert_eq!(caller.stream.due(START), Some(OUTAGE_DELAY));
+        assert_eq!(caller.stream.next_deadline(START), Some(OUTAGE_DELAY));
         caller.settle(OUTAGE_DELAY - Duration::from_millis(1));
         assert!(caller.can_call());
         caller.settle(OUTAGE_DELAY);
@@ -223,7 +223,7 @@ fn cluster_of_a_removed_service_is_emptied_after_a_minute() {
     let mut caller = synced_client(ClientKind::Grpc, &Catalog::with(&[("v1", 1)]));
     caller.stream.update_service(START, &Catalog::name(), None);
     let mut sent = |now| {
-        let responses = std::iter::from_fn(|| caller.stream.next(now));
+        let responses = std::iter::from_fn(|| caller.stream.next_response(now));
         let endpoints = responses.filter(|response| response.type_url == Type::Endpoints.url());
         endpoints
             .flat_map(|response| response.resources)
@@ -274,7 +274,12 @@ fn drain_ack_waits_for_queued_requests() {
                 return now;
             }
             let sent_at = sent_at.filter(|at| *at > now);
-            let next = caller.stream.due(now).into_iter().chain(sent_at).min();
+            let next = caller
+                .stream
+                .next_deadline(now)
+                .into_iter()
+                .chain(sent_at)
+                .min();
             now = next.expect("a deadline should be pending");
         }
     };
@@ -289,7 +294,7 @@ fn unknown_service_is_reported_and_sent_once_registered() {
     let mut caller = Caller::new(ClientKind::Grpc);
     while caller.send(START) {}
     caller.stream.update_service(START, &Catalog::name(), None);
-    let response = caller.stream.next(START).expect("a response");
+    let response = caller.stream.next_response(START).expect("a response");
     assert!(response.resources.is_empty());
     let error = &response.resource_errors[0];
     let name = error
@@ -314,7 +319,7 @@ fn reconnected_client_keeps_its_view_during_warmup() {
         publish(&mut caller, START, &after);
         caller.settle(START);
         assert_eq!(weights(&caller), [("catalog/v1", 10_000)]);
-        assert_eq!(caller.stream.due(START), Some(warmup_until));
+        assert_eq!(caller.stream.next_deadline(START), Some(warmup_until));
         caller.settle(warmup_until);
         assert_eq!(
             weights(&caller),
@@ -481,9 +486,9 @@ proptest! {
             }
             // At most one response per type is unacknowledged.
             for _ in Type::ALL {
-                stream.next(now);
+                stream.next_response(now);
             }
-            prop_assert_eq!(stream.next(now), None);
+            prop_assert_eq!(stream.next_response(now), None);
         }
     }
 }

@@ -72,7 +72,7 @@ impl Session {
     }
 
     /// Returns the next response, or `None` once the source closes the stream.
-    pub(super) async fn next(&mut self) -> Result<Option<SyncResponse>, Status> {
+    pub(super) async fn next_response(&mut self) -> Result<Option<SyncResponse>, Status> {
         while self.responses.is_empty() {
             let request = tokio::select! {
                 () = self.components.cluster.stop.cancelled() => {
@@ -125,13 +125,13 @@ impl Session {
                     .sources
                     .heartbeat(Instant::now(), &key, problem)
                     .map_err(|reason| close_status(&self.components.cluster, reason))?;
-                self.send_known_services(&key.source);
-                self.state(active)
+                self.queue_known_services(&key.source);
+                self.state_response(active)
             }
             Some(Request::Instances(set)) => Response::Result(writer.write(set).await?),
             Some(Request::Services(services)) => {
                 writer.remove_others(services).await?;
-                self.state(true)
+                self.state_response(true)
             }
             Some(Request::Open(_)) | None => {
                 let rule = "expected `heartbeat`, `instances` or `services` after `open`";
@@ -159,22 +159,23 @@ impl Session {
             .open(Instant::now(), source, process)
             .map_err(|reason| close_status(&self.components.cluster, reason))?;
 
-        self.send_known_services(&key.source);
+        self.queue_known_services(&key.source);
         debug!(source = %key.source, "source identified");
         self.key = Some(key);
         Ok(())
     }
 
-    fn state(&self, active: bool) -> Response {
+    fn state_response(&self, active: bool) -> Response {
         let cluster_id = self.components.cluster.raft.cluster_id();
         Response::State(SyncState { active, cluster_id })
     }
 
     /// Queues a [`KnownService`] for each service that has changed.
     ///
-    /// Other sources' services are included, so that a previously rejected Pod can't claim one if
-    /// the registry loses its data.
-    fn send_known_services(&mut self, source: &SourceName) {
+    /// The source caches these messages and sends them back if the registry loses its data.
+    /// Services that belong to other sources are included too. Otherwise, a Pod that had been
+    /// rejected from such a service could claim it in the empty registry.
+    fn queue_known_services(&mut self, source: &SourceName) {
         let registry = self.components.cluster.raft.registry();
         let revision = registry.applied().revision();
         if self.known_revision == revision {

@@ -169,7 +169,7 @@ fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
         ] {
             expirations
                 .get_or_create(&[("certificate", owner)])
-                .set(signed(at));
+                .set(saturating_i64(at));
         }
         let help = "Expiration time of the replica and CA certificates, in Unix seconds";
         registry.register(
@@ -201,7 +201,7 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
             .copied()
             .unwrap_or_default();
         let gauge = callers.get_or_create(&[("protocol", protocol)]);
-        gauge.set(signed(count));
+        gauge.set(saturating_i64(count));
     }
     let help = "Connected callers by protocol; all DNS resolvers count as one";
     registry.register("callers", help, callers);
@@ -241,9 +241,9 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
 }
 
 fn gauge(value: u64) -> ConstGauge {
-    ConstGauge::new(signed(value))
+    ConstGauge::new(saturating_i64(value))
 }
 
-fn signed(value: u64) -> i64 {
+fn saturating_i64(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }

@@ -142,7 +142,7 @@ impl ServiceMetrics {
             )
         });
         let help = "The group's weight, from 0 to 1";
-        gauges(encoder, "group_weight_ratio", help, shares)?;
+        encode_gauges(encoder, "group_weight_ratio", help, shares)?;
 
         let mut instances = Vec::new();
         for (service, group) in groups(services) {
@@ -158,13 +158,13 @@ impl ServiceMetrics {
                 instances.push((labels, f64::from(count)));
             }
         }
-        gauges(encoder, "group_instances", "Instances by status", instances)?;
+        encode_gauges(encoder, "group_instances", "Instances by status", instances)?;
 
         for (name, help, value) in GAUGES {
             let values = services
                 .iter()
                 .map(|service| (service_labels(service), value(service).into()));
-            gauges(encoder, name, help, values)?;
+            encode_gauges(encoder, name, help, values)?;
         }
 
         let registry = self.components.cluster.raft.registry();
@@ -175,7 +175,7 @@ impl ServiceMetrics {
             Some((service_labels(service), at.as_secs_f64()))
         });
         let help = "Time of the last route change, in Unix seconds";
-        gauges(
+        encode_gauges(
             encoder,
             "service_last_change_timestamp_seconds",
             help,
@@ -209,7 +209,7 @@ impl ServiceMetrics {
             (service_labels(service), requests)
         });
         let help = "Requests that failed because no instance was available";
-        counters(encoder, "service_no_instance_requests", help, no_instance)?;
+        encode_counters(encoder, "service_no_instance_requests", help, no_instance)?;
 
         encode_latencies(encoder, &weighted_requests)
     }
@@ -220,7 +220,7 @@ impl Collector for ServiceMetrics {
         let (services, omitted) = select_services(&self.status.services);
 
         let help = "Services omitted from metrics because the service limit was exceeded";
-        gauges(
+        encode_gauges(
             &mut encoder,
             "omitted_services",
             help,
@@ -229,7 +229,7 @@ impl Collector for ServiceMetrics {
 
         let help = "Time the service and group gauges were last collected, in Unix seconds";
         let collected_at = [(Vec::new(), self.status.at.as_secs_f64())];
-        gauges(&mut encoder, "status_timestamp_seconds", help, collected_at)?;
+        encode_gauges(&mut encoder, "status_timestamp_seconds", help, collected_at)?;
 
         encode_alarms_and_rollouts(&mut encoder, &services)?;
         self.encode_state(&mut encoder, &services)?;
@@ -297,7 +297,7 @@ fn encode_group_counters(
         let values = requests
             .iter()
             .map(|group| (group.labels.clone(), value(&group.totals)));
-        counters(encoder, name, help, values)?;
+        encode_counters(encoder, name, help, values)?;
     }
     Ok(())
 }
@@ -366,7 +366,7 @@ fn encode_alarms_and_rollouts(
         }
     }
 
-    gauges(
+    encode_gauges(
         encoder,
         "service_alarms",
         "Number of alarms firing for the service",
@@ -374,10 +374,10 @@ fn encode_alarms_and_rollouts(
     )?;
     let help = "Always 1, labeled with the latest rollout's state. A finished rollout is reported until \
          the next route change";
-    gauges(encoder, "rollout_state", help, states)?;
+    encode_gauges(encoder, "rollout_state", help, states)?;
     let help =
         "Evidence against the canary, where 1 triggers a rollback. May be up to a minute old";
-    gauges(encoder, "rollout_evidence_ratio", help, evidence)
+    encode_gauges(encoder, "rollout_evidence_ratio", help, evidence)
 }
 
 /// Returns the services to export, and how many were omitted because of [`SERVICES_MAX`].
@@ -434,7 +434,7 @@ fn merge_buckets(counts: &[u64]) -> Vec<(f64, u64)> {
     buckets
 }
 
-fn gauges(
+fn encode_gauges(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
@@ -451,7 +451,7 @@ fn gauges(
     Ok(())
 }
 
-fn counters(
+fn encode_counters(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,

@@ -43,7 +43,7 @@ fn requests(requests: u64, errors: u64, age_ms: u64) -> Load {
 
 fn recent(reports: &Reports, now: u64) -> ServiceLoad {
     let mut poll = Poll::default();
-    poll.add(
+    poll.record(
         ReplicaId(1),
         Some(reports.totals(at(now), &[catalog()], TablePeriod::Total)),
     );
@@ -53,8 +53,8 @@ fn recent(reports: &Reports, now: u64) -> ServiceLoad {
 #[test]
 fn last_request_age_outlives_the_ten_second_window() {
     let reports = Reports::default();
-    reports.report(at(100), None, [(subject(v1()), requests(10, 1, 500))]);
-    reports.report(at(105), None, [(subject(v1()), requests(5, 0, 100))]);
+    reports.record_report(at(100), None, [(subject(v1()), requests(10, 1, 500))]);
+    reports.record_report(at(105), None, [(subject(v1()), requests(5, 0, 100))]);
     assert_eq!(recent(&reports, 106).groups[&v1()], requests(15, 1, 1_100));
     assert_eq!(recent(&reports, 112).groups[&v1()], requests(5, 0, 7_100));
     assert_eq!(recent(&reports, 300).groups[&v1()], requests(0, 0, 195_100));
@@ -75,13 +75,13 @@ fn identities_that_report_most_errors_are_remembered() {
     let report = |caller: usize, errors| {
         let load = requests(errors, errors, 0);
         let identity = caller.to_string();
-        reports.report(at(100), Some(&identity), [(subject(v1()), load)]);
+        reports.record_report(at(100), Some(&identity), [(subject(v1()), load)]);
     };
-    report(0, 1_000);
-    (1..=FAILING_MAX).for_each(|caller| report(caller, 1));
-    report(0, 1_000);
+    record_report(0, 1_000);
+    (1..=TRACKED_ENTRIES_MAX).for_each(|caller| record_report(caller, 1));
+    record_report(0, 1_000);
     let identities = recent(&reports, 101).identities;
-    assert_eq!(identities.len(), FAILING_MAX);
+    assert_eq!(identities.len(), TRACKED_ENTRIES_MAX);
     assert_eq!(identities["0"][&v1()].errors, 2_000);
     assert!(recent(&reports, 111).identities.is_empty());
 }
@@ -90,7 +90,7 @@ fn identities_that_report_most_errors_are_remembered() {
 fn identity_totals_are_dropped_with_the_group() {
     let reports = Reports::default();
     let loads = [v1(), None].map(|called| (subject(called), requests(5, 5, 0)));
-    reports.report(at(100), Some("web"), loads);
+    reports.record_report(at(100), Some("web"), loads);
     assert_eq!(recent(&reports, 100).identities["web"].len(), 2);
     reports.retain_groups(&catalog(), Option::is_none);
     assert_eq!(recent(&reports, 100).identities["web"].len(), 1);
@@ -108,7 +108,7 @@ fn by_name_and_instance_totals_are_tracked_separately() {
         ..subject(v1())
     };
     let loads = [(by_name, requests(7, 0, 0)), (instance, requests(2, 2, 0))];
-    reports.report(at(1), None, loads);
+    reports.record_report(at(1), None, loads);
     let names = |totals: &[LoadTotals]| -> Vec<String> {
         let name = |totals: &LoadTotals| format!("{}/{}", totals.group, totals.instance_id);
         totals.iter().map(name).collect()
@@ -117,7 +117,7 @@ fn by_name_and_instance_totals_are_tracked_separately() {
     assert_eq!(names(&response.services[0].by_weight), ["v1/a"]);
     assert_eq!(names(&response.services[0].by_name), ["v1/"]);
     assert_eq!(
-        recent(&reports, 1).by_weight(&v1(), |load| load.requests),
+        recent(&reports, 1).count_routed_by_weight(&v1(), |load| load.requests),
         0
     );
 }
@@ -133,7 +133,7 @@ fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method
             ..RequestCount::default()
         }];
         let table = Table::from_messages(&[MethodRequests { method, counts }]);
-        reports.report(
+        reports.record_report(
             at(second),
             None,
             [(
@@ -148,7 +148,7 @@ fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method
     };
     for number in 0..100_000 {
         let second = number / 50;
-        report(
+        record_report(
             second,
             format!("GET /a{number}"),
             random.random_range(0..700),
@@ -156,7 +156,7 @@ fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method
         );
         // The real methods first appear mid-scan, then each gets one request every 20 seconds.
         if (1_000..1_100).contains(&number) || (number > 1_000 && number % 101 == 0) {
-            report(second, format!("GET /real{}", number % 10), 0, None);
+            record_report(second, format!("GET /real{}", number % 10), 0, None);
         }
     }
     for period in [TablePeriod::Recent, TablePeriod::Total] {
@@ -195,7 +195,7 @@ fn history_includes_unrouted_and_rule_traffic_but_not_retries() {
             retried: 4,
             ..requests(10, 5, 0)
         };
-        reports.report(
+        reports.record_report(
             at(second),
             None,
             [
@@ -204,8 +204,8 @@ fn history_includes_unrouted_and_rule_traffic_but_not_retries() {
             ],
         );
         let mut poll = Poll::default();
-        poll.add(ReplicaId(1), Some(reports.active_groups(at(second))));
-        history.add(Timestamp::from_secs(second), &poll);
+        poll.record(ReplicaId(1), Some(reports.active_groups(at(second))));
+        history.record(Timestamp::from_secs(second), &poll);
     }
     let groups = history
         .for_service("catalog", Timestamp::UNIX_EPOCH)
@@ -221,6 +221,6 @@ fn history_includes_unrouted_and_rule_traffic_but_not_retries() {
 #[test]
 fn empty_report_does_not_set_last_request_age() {
     let reports = Reports::default();
-    reports.report(at(1), None, [(subject(v1()), Load::default())]);
+    reports.record_report(at(1), None, [(subject(v1()), Load::default())]);
     assert_eq!(recent(&reports, 1).groups[&v1()].last_request_age, None);
 }

@@ -57,7 +57,7 @@ impl DrainingGroups {
     }
 
     /// Forgets a lease, along with its group if it was the last one.
-    pub(super) fn lease_ended(&mut self, key: &LeaseKey) {
+    pub(super) fn remove_lease(&mut self, key: &LeaseKey) {
         self.0
             .retain(|_, drain| !drain.leases.remove(key) || !drain.leases.is_empty());
     }
@@ -117,10 +117,10 @@ mod tests {
         let mut draining = DrainingGroups::default();
         let leases = HashSet::from([lease("a"), lease("b")]);
         draining.begin(Instant::now(), group(), Duration::MAX, leases);
-        draining.lease_ended(&lease("a"));
-        draining.lease_ended(&lease("c"));
+        draining.remove_lease(&lease("a"));
+        draining.remove_lease(&lease("c"));
         assert_eq!(draining.groups(), [group()]);
-        draining.lease_ended(&lease("b"));
+        draining.remove_lease(&lease("b"));
         assert_eq!(draining.groups(), []);
     }
 }

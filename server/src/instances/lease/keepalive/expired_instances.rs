@@ -71,7 +71,7 @@ impl<'a> RegistrationKey<'a> {
 }
 
 impl ExpiredInstances {
-    pub(super) fn applied(&mut self, events: &[Event]) {
+    pub(super) fn on_applied(&mut self, events: &[Event]) {
         for event in events {
             if let Event::InstancesChanged(change) = event
                 && change.kind == InstanceChangeKind::Expired

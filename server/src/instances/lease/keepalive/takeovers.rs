@@ -25,7 +25,7 @@ pub(super) struct Takeovers(VecDeque<(Instant, LeaseKey)>);
 impl Takeovers {
     /// Records the takeovers in `events`. A takeover appears as `LeaseEnded` immediately followed
     /// by `LeaseGranted` for the same ID.
-    pub(super) fn applied(&mut self, now: Instant, wall_time: Timestamp, events: &[Event]) {
+    pub(super) fn on_applied(&mut self, now: Instant, wall_time: Timestamp, events: &[Event]) {
         // Skip old registrations that are replayed on startup, which would otherwise look like
         // recent takeovers.
         let is_old = |event: &Event| match event {
@@ -57,7 +57,7 @@ impl Takeovers {
 
     /// Returns the IDs in `service` with at least [`CONFLICT_THRESHOLD`] takeovers, and their
     /// counts.
-    pub(super) fn contested(
+    pub(super) fn contested_ids(
         &self,
         now: Instant,
         service: &ServiceName,
@@ -92,8 +92,8 @@ mod tests {
         let mut register = |seconds: u64, id: &str| {
             let events = catalog.register("v1", id, "127.0.0.1:4000", "z1", 100);
             let now = start + Duration::from_secs(seconds);
-            takeovers.applied(now, Timestamp::UNIX_EPOCH, &events);
-            takeovers.contested(now, &Catalog::name())
+            takeovers.on_applied(now, Timestamp::UNIX_EPOCH, &events);
+            takeovers.contested_ids(now, &Catalog::name())
         };
         for (seconds, id) in [(0, "a"), (0, "b"), (5, "a"), (10, "a"), (10, "b")] {
             assert_eq!(register(seconds, id), []);

@@ -51,6 +51,6 @@ fn new_leader_does_not_wait_longer_for_an_instance_whose_address_is_reused() {
         leader.advance(GRACE);
         leader.settle();
         assert_eq!(leader.status(&old), None);
-        assert!(leader.leases.with_reused_address().is_empty());
+        assert!(leader.leases.displaced_leases().is_empty());
     }
 }

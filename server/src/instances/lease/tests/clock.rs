@@ -6,7 +6,7 @@ use super::*;
 /// Creates a lessor in the leader role, with the leases that `leader` registered.
 fn leader_lessor(leader: &Leader, settings: LeaseSettings) -> (Lessor, Registry) {
     let mut lessor = Lessor::new(settings);
-    lessor.restored(&leader.registry);
+    lessor.on_restored(&leader.registry);
     lessor.set_leader_term(Some(TERM));
     (lessor, leader.registry.clone())
 }
@@ -73,7 +73,7 @@ fn late_check_expires_nothing() {
     let mut leader = Leader::new();
     let keys = leader.register_many("catalog", 2);
     let mut lessor = Lessor::default();
-    lessor.restored(&leader.registry);
+    lessor.on_restored(&leader.registry);
     lessor.set_leader_term(Some(TERM));
     for _ in 0..99 {
         assert!(lessor.propose(STEP).is_none());

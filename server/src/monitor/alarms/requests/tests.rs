@@ -155,7 +155,7 @@ fn unreachable_release_raises_split_mismatch() {
 fn slow_release_is_compared_with_the_fastest() {
     let took = |millis| {
         let mut latencies = Latencies::default();
-        (0..100).for_each(|_| latencies.count(Duration::from_millis(millis)));
+        (0..100).for_each(|_| latencies.record(Duration::from_millis(millis)));
         Load {
             latencies,
             ..load(100, 0)
@@ -172,7 +172,7 @@ fn direct_requests_are_excluded_from_shares() {
     let (view, loads) = half_and_half([("v41", load(9_000, 0)), ("v44", load(300, 0))]);
     let mut load = observed(&[("", &loads)]);
     assert_eq!(shares(&view, &load).len(), 1);
-    load.by_name
+    load.routed_by_name
         .insert(GroupName::parse("v41").ok(), self::load(8_700, 0));
     assert_eq!(texts(shares(&view, &load)), [""; 0]);
 }
@@ -209,7 +209,7 @@ fn ambiguous_errors_alarm_only_above_baseline_or_in_majority() {
         };
         let (view, loads) = half_and_half([("v41", grpc), ("v44", grpc)]);
         let load = ServiceLoad {
-            earlier: Rate { requests, faults },
+            prior_error_rate: Rate { requests, faults },
             ..observed(&[("", &loads)])
         };
         !alarms_of(&view, &load).is_empty()
@@ -374,7 +374,10 @@ fn client_errors_of_one_sticky_user_raise_no_alarm() {
             requests: 300,
             ..Sums::default()
         };
-        let table = load.tables.entry(GroupName::parse("v44").ok()).or_default();
+        let table = load
+            .method_tables
+            .entry(GroupName::parse("v44").ok())
+            .or_default();
         table.add("GET /", Row { status, set, sums });
         assert_eq!(alarms_of(&view, &load).len(), alarms);
     }

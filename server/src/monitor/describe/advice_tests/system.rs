@@ -28,7 +28,7 @@ use crate::callers::views::fallback::testing::spec;
 use crate::monitor::alarms::callers::CallerFacts;
 use crate::monitor::alarms::causes::{Incidents, is_health_alarm};
 use crate::monitor::background::EarlierRequests;
-use crate::monitor::describe::routed;
+use crate::monitor::describe::describe_routed;
 use crate::monitor::service_details::ServiceDetails;
 use crate::monitor::service_health;
 use crate::monitor::stored_state::StoredState;
@@ -355,7 +355,7 @@ impl System {
                 0.0
             };
             let mut load = ServiceLoad {
-                earlier: Rate {
+                prior_error_rate: Rate {
                     requests: 10_000,
                     faults: (10_000.0 * misses) as u64,
                 },
@@ -375,7 +375,7 @@ impl System {
             }
 
             self.history
-                .add(self.services[index].name.as_str(), period.clone(), &load);
+                .record(self.services[index].name.as_str(), period.clone(), &load);
             loads.push(load);
         }
         loads
@@ -401,7 +401,7 @@ impl System {
                     .values()
                     .map(|load| load.errors)
                     .sum();
-                failed_requests.add(
+                failed_requests.record(
                     caller.name.clone(),
                     self.services[*dependency].name.clone(),
                     errors,
@@ -449,7 +449,7 @@ impl System {
             lagging: &[],
             rejection: None,
         };
-        service_health::summarize(routed(
+        service_health::summarize(describe_routed(
             &service.view().expect("a route"),
             load,
             &details,

@@ -82,7 +82,7 @@ fn periodic_snapshot_is_skipped_without_new_entries() {
         assert_eq!(job.is_some(), is_due);
         if let Some(job) = job {
             let compaction = cluster.at(1).compaction(job.metadata(), 1).unwrap();
-            cluster.at(1).compacted(compaction.unwrap());
+            cluster.at(1).apply_compaction(compaction.unwrap());
         }
     }
 }

@@ -210,7 +210,7 @@ impl Cluster {
             }
             let after = member.disk.fill(batch.messages_after_save);
             self.in_flight.extend(after);
-            let effects = match member.replica.saved() {
+            let effects = match member.replica.complete_batch() {
                 Ok(effects) => effects,
                 Err(error) => {
                     member.fatal = Some(error);
@@ -222,7 +222,7 @@ impl Cluster {
             member.reads.extend(effects.reads);
             member.restores += usize::from(effects.restored);
             member.role_changes += usize::from(effects.role_changed);
-            member.changed.extend(effects.changed);
+            member.changed.extend(effects.completed_changes);
         }
         if member.replica.is_removed() {
             self.confirm_removal(id);
@@ -233,7 +233,7 @@ impl Cluster {
             let compaction = member.replica.compaction(job.metadata(), data.len() as u64);
             let compaction = compaction.expect("fits").expect("is the newest");
             member.disk.compact(&compaction, data);
-            member.replica.compacted(compaction);
+            member.replica.apply_compaction(compaction);
         }
     }
 
@@ -259,7 +259,7 @@ impl Cluster {
                 applied: replica.applied(),
                 voters: voters.map(|id| (id, String::new())).collect(),
             };
-            removal.add(notice, Duration::ZERO);
+            removal.record(notice, Duration::ZERO);
         }
         if removal.may_stop(Duration::ZERO) {
             let member = self.members.get_mut(&id).expect("a member");

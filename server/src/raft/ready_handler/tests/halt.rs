@@ -5,7 +5,7 @@ use crate::raft::error::FatalError;
 
 fn read(handler: &mut TestHandler) -> oneshot::Receiver<Result<u64, ProposeError>> {
     let (reply, response) = oneshot::channel();
-    handler.round([Input::Read(reply)], 0).expect("works");
+    handler.run_round([Input::Read(reply)], 0).expect("works");
     response
 }
 
@@ -110,7 +110,7 @@ fn replica_with_failed_disk_serves_reads_and_rejects_changes() {
     );
     // The halted replica forgets the leader once messages stop arriving.
     for _ in 0..30 {
-        cluster.at(broken).round([], 1).expect("works");
+        cluster.at(broken).run_round([], 1).expect("works");
     }
     assert_eq!(cluster.at(broken).status().leader(), None);
 }
@@ -161,7 +161,7 @@ fn readers_keep_the_old_registry_until_a_recovered_replica_catches_up() {
     let applied = cluster.at(broken).status().applied;
     cluster.break_disk(broken, false);
     for _ in 0..12 {
-        cluster.at(broken).round([], 1).expect("works");
+        cluster.at(broken).run_round([], 1).expect("works");
     }
     let status = cluster.at(broken).status();
     assert_eq!(status.halted, None);
@@ -202,7 +202,7 @@ fn single_replica_recovers_once_disk_space_is_freed() {
     let before = instances(&handler);
     disk.set_free_space(1 << 20);
     for _ in 0..50 {
-        handler.round([], 1).expect("works");
+        handler.run_round([], 1).expect("works");
     }
     assert_eq!(handler.status().role, Role::Leader);
     assert!(instances(&handler) >= before);
@@ -220,7 +220,7 @@ fn replica_stays_halted_while_the_disk_is_readable_but_full() {
         drop(propose(&mut handler, &format!("i{attempts}")));
     }
     for _ in 0..400 {
-        handler.round([], 1).expect("works");
+        handler.run_round([], 1).expect("works");
         assert!(handler.status().halted.is_some());
     }
     // The backoff keeps growing because no attempt succeeded.
@@ -235,7 +235,7 @@ fn failed_disk_is_retried_with_backoff() {
     let mut reopen_ticks = Vec::new();
     for tick in 1..=400 {
         let before = cluster.at(leader).parts().store.reopened;
-        cluster.at(leader).round([], 1).expect("works");
+        cluster.at(leader).run_round([], 1).expect("works");
         if cluster.at(leader).parts().store.reopened > before {
             reopen_ticks.push(tick);
         }
@@ -259,7 +259,7 @@ fn disk_that_lost_durable_data_stops_the_replica() {
         } else {
             old
         });
-        let error = (0..20).find_map(|_| handler.round([], 1).err());
+        let error = (0..20).find_map(|_| handler.run_round([], 1).err());
         let error = error.expect("replica should stop");
         if forgets_all {
             assert!(matches!(error, FatalError::Storage(_)), "{error}")
@@ -291,7 +291,7 @@ fn disk_that_lost_an_acknowledged_entry_stops_the_replica() {
     assert!(cluster.at(follower).status().halted.is_some());
     cluster.disks[&follower].replace(old);
     cluster.break_disk(follower, false);
-    let error = (0..20).find_map(|_| cluster.at(follower).round([], 1).err());
+    let error = (0..20).find_map(|_| cluster.at(follower).run_round([], 1).err());
     assert!(
         matches!(error, Some(FatalError::DurableStateLost { .. })),
         "{error:?}"
@@ -311,7 +311,7 @@ fn damaged_data_after_a_disk_failure_stops_the_replica() {
             .map(|(name, bytes)| (name, vec![7; bytes.len()]))
             .collect(),
     );
-    let error = (0..20).find_map(|_| handler.round([], 1).err());
+    let error = (0..20).find_map(|_| handler.run_round([], 1).err());
     assert!(matches!(error, Some(FatalError::Storage(_))), "{error:?}");
 }
 
@@ -322,6 +322,6 @@ fn replica_with_failed_disk_stops_when_asked() {
     set_broken(&disk, true);
     drop(propose(&mut handler, "i0"));
     assert!(!handler.is_done());
-    handler.round([Input::Stop], 0).expect("works");
+    handler.run_round([Input::Stop], 0).expect("works");
     assert!(handler.is_done());
 }

@@ -24,7 +24,7 @@ fn propose_all(handler: &mut TestHandler, numbers: std::ops::Range<usize>) {
             (Input::Propose(vec![(command, reply)]), response)
         })
         .unzip();
-    handler.round(inputs, 0).expect("works");
+    handler.run_round(inputs, 0).expect("works");
     for mut response in responses {
         let response = response.try_recv().expect("has a result");
         assert!(response.expect("is applied").result.is_ok());
@@ -51,7 +51,9 @@ fn snapshot_does_not_block_writes() {
     let done = task.run();
     propose_all(&mut handler, 820..830);
     assert_eq!(handler.status().snapshot_index, 1);
-    handler.round([Input::Snapshot(done)], 0).expect("works");
+    handler
+        .run_round([Input::Snapshot(done)], 0)
+        .expect("works");
     let status = handler.status();
     assert_eq!(status.snapshot_index, index);
     assert!(status.snapshot_bytes > 2 << 20);
@@ -79,20 +81,20 @@ fn snapshot_is_retried_after_a_disk_failure() {
         let command = encode_command(&large_command(900));
         let (reply, _response) = oneshot::channel();
         let propose = Input::Propose(vec![(command, reply)]);
-        handler.round([propose], 0).expect("works");
+        handler.run_round([propose], 0).expect("works");
         assert!(handler.status().halted.is_some());
         let late = written.or_else(run);
         set_broken(&disk, false);
         for _ in 0..20 {
-            handler.round([], 1).expect("works");
+            handler.run_round([], 1).expect("works");
         }
         assert_eq!(handler.status().role, Role::Leader);
         // The next attempt succeeds, and the result of the first is ignored.
         let task = handler.due_snapshot_task().expect("is due again");
-        handler.round(late, 0).expect("works");
+        handler.run_round(late, 0).expect("works");
         assert_eq!(handler.status().snapshot_index, 1);
         handler
-            .round([Input::Snapshot(task.run())], 0)
+            .run_round([Input::Snapshot(task.run())], 0)
             .expect("works");
         assert!(handler.status().snapshot_index > 700);
     }

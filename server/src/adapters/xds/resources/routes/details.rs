@@ -16,11 +16,12 @@ use crate::adapters::xds::resources::listeners::to_struct;
 use crate::adapters::xds::resources::{LUA_PER_ROUTE, matchers};
 use crate::adapters::xds::routing::Details;
 
-/// Enables the filter on a virtual host's routes as needed.
-pub(super) fn add(routes: &mut Vec<Route>, host: Host<'_>) {
+/// Enables the filter on all of a virtual host's routes if the service needs detailed statistics,
+/// or else only for gRPC-Web requests.
+pub(super) fn enable_where_needed(routes: &mut Vec<Route>, host: Host<'_>) {
     if host.routing.details != Details::None {
         for route in routes {
-            enable(route, host);
+            enable_on_route(route, host);
         }
         return;
     }
@@ -31,7 +32,7 @@ pub(super) fn add(routes: &mut Vec<Route>, host: Host<'_>) {
 
     let mut for_web = routes.clone();
     for route in &mut for_web {
-        enable(route, host);
+        enable_on_route(route, host);
         route
             .r#match
             .get_or_insert_default()
@@ -41,10 +42,10 @@ pub(super) fn add(routes: &mut Vec<Route>, host: Host<'_>) {
     routes.splice(0..0, for_web);
 }
 
-fn enable(route: &mut Route, host: Host<'_>) {
+fn enable_on_route(route: &mut Route, host: Host<'_>) {
     // The Lua scripts key their per-service state by route name.
     host.service.clone_into(&mut route.name);
-    route.typed_per_filter_config = config(&json!({}));
+    route.typed_per_filter_config = per_route_config(&json!({}));
 
     let Details::Samples { canary } = &host.routing.details else {
         return;
@@ -59,13 +60,13 @@ fn enable(route: &mut Route, host: Host<'_>) {
             && names::routed_by(&cluster.name) == RoutedBy::Weight
         {
             let context = json!({ "canary": canary.as_str(), "is_canary": group == *canary });
-            cluster.typed_per_filter_config = config(&context);
+            cluster.typed_per_filter_config = per_route_config(&context);
         }
     }
 }
 
 /// Builds the per-route filter config. The script reads `context` through `filterContext`.
-fn config(context: &Value) -> BTreeMap<String, prost_types::Any> {
+fn per_route_config(context: &Value) -> BTreeMap<String, prost_types::Any> {
     let config = LuaPerRoute {
         source_code: None,
         filter_context: Some(to_struct(context)),

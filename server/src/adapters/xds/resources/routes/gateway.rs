@@ -19,14 +19,19 @@ pub(super) fn virtual_hosts(
     namespace: &Namespace,
     edge: &EdgeConfig,
 ) -> Vec<VirtualHost> {
-    let public = hosts.iter().filter_map(|host| public(*host, edge));
-    let internal = hosts.iter().map(|host| internal(*host, namespace, edge));
-    public.chain(internal).chain([unknown(namespace)]).collect()
+    let public = hosts.iter().filter_map(|host| public_host(*host, edge));
+    let internal = hosts
+        .iter()
+        .map(|host| internal_host(*host, namespace, edge));
+    public
+        .chain(internal)
+        .chain([catch_all_host(namespace)])
+        .collect()
 }
 
 /// Builds the in-cluster virtual host, which matches every form of the Service's DNS name in any
 /// cluster domain.
-fn internal(host: Host<'_>, namespace: &Namespace, edge: &EdgeConfig) -> VirtualHost {
+fn internal_host(host: Host<'_>, namespace: &Namespace, edge: &EdgeConfig) -> VirtualHost {
     let mut internal = with_settings(service_host(host), host, edge);
     let names = ["", ".svc", ".svc.*"].map(|end| format!("{}.{namespace}{end}", host.service));
     internal.domains.extend(names);
@@ -51,7 +56,7 @@ fn reject_ingress() -> Route {
 ///
 /// The bucket header is ignored and stripped, so that external clients can't pick a release of this
 /// service or its dependencies.
-fn public(host: Host<'_>, edge: &EdgeConfig) -> Option<VirtualHost> {
+fn public_host(host: Host<'_>, edge: &EdgeConfig) -> Option<VirtualHost> {
     let domains: Vec<String> = edge
         .hosts
         .iter()
@@ -79,7 +84,7 @@ fn public(host: Host<'_>, edge: &EdgeConfig) -> Option<VirtualHost> {
     })
 }
 
-fn unknown(namespace: &Namespace) -> VirtualHost {
+fn catch_all_host(namespace: &Namespace) -> VirtualHost {
     let probe = RouteMatch {
         path_specifier: Some(PathSpecifier::Prefix(READY_PATH.to_owned())),
         ..RouteMatch::default()

@@ -115,7 +115,7 @@ impl Caller {
 
     /// Takes the next response from the stream.
     pub(super) fn respond(&mut self, now: Duration) -> bool {
-        let response = self.stream.next(now);
+        let response = self.stream.next_response(now);
         self.listen();
         let has_response = response.is_some();
         self.responses.extend(response);
@@ -181,7 +181,7 @@ impl Caller {
     }
 
     fn listen(&mut self) {
-        for action in self.stream.actions() {
+        for action in self.stream.take_actions() {
             match action {
                 Action::Ack(_, revision) => self.acked_revision = revision,
                 Action::Nack(_, reason) => self.rejections.push(reason),
