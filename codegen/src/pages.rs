@@ -9,7 +9,7 @@ use crate::read;
 const ALARMS_HEADER: &str = "# Alarms
 
 This page lists service alarms first, followed by alarms about the registry itself. See the
-[monitoring guide](../guides/monitoring.md#read-alarms) for what each severity means. The page is
+[monitoring guide](../guides/monitoring.md#view-alarms) for what each severity means. The page is
 generated from `alarm.proto`.
 ";
 

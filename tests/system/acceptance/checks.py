@@ -199,7 +199,7 @@ def kills(fixture):
     kill_in("progressing")
     kill_in("paused")
     fixture.cli(f"rollout resume {fixture.service}")
-    await_held(fixture, 8 * MINUTE, "because of --report-only")
+    await_held(fixture, 8 * MINUTE, "because --report-only is set")
     kill_in("held")
     fixture.inject("", "first", NEW)
     await_shipped(fixture, 8 * MINUTE)
@@ -343,7 +343,7 @@ def fails_one_tenant(fixture):
     )
     time.sleep(BASELINE_SECONDS)
     fixture.start(f"{FAST} --bake 2m")
-    await_held(fixture, 12 * MINUTE, "step back 3 times", share=1)
+    await_held(fixture, 12 * MINUTE, "stepped back 3 times", share=1)
     failed = fixture.failed
     time.sleep(20)
     require(fixture.failed == failed, "requests still fail")
@@ -418,10 +418,10 @@ for client in ("envoy", "grpcio"):
         else (await_held, 10, "estimated mean latency")
     )
     for name, release in {
-        "no-requests": ("--fail 100%", 0, await_held, 5, "no call to"),
-        "few-requests": ("--fail 100%", 0.7, await_rolled_back, 10, "The threshold is"),
-        "fails-5-percent": ("--fail 5%", 20, await_rolled_back, 10, "The threshold is"),
-        "fails-3-percent": ("--fail 3%", 40, await_rolled_back, 10, "The threshold is"),
+        "no-requests": ("--fail 100%", 0, await_held, 5, "no traffic was reported"),
+        "few-requests": ("--fail 100%", 0.7, await_rolled_back, 10, "(threshold: "),
+        "fails-5-percent": ("--fail 5%", 20, await_rolled_back, 10, "(threshold: "),
+        "fails-3-percent": ("--fail 3%", 40, await_rolled_back, 10, "(threshold: "),
         "800ms-longer": ("--slow 41", 40, *slow),
     }.items():
         CHECKS[f"xds-{name}-{client}"] = partial(bad_release, *release, client)

@@ -71,7 +71,7 @@ def flask_cors(fixture):
     fixture.start()
     message = fixture.reaches(["rolled_back"], 15 * MINUTE)["message"]
     require(
-        "`GET /public/widget` lost the header `access-control-allow-origin`" in message,
+        "missing the `access-control-allow-origin` header in `GET /public/widget`" in message,
         "rolled back for the wrong reason",
     )
 

@@ -41,7 +41,7 @@ test('a failing release can be rolled back from the overview using only the keyb
   const page = await open(t, '/');
   await page
     .getByRole('article', { name: 'pay' })
-    .getByText(/^v2 fails [\d.]+% of its/)
+    .getByText(/^v2 has an error rate of [\d.]+% across/)
     .waitFor();
   await until('the focus on the button', async () => {
     await page.keyboard.press('Tab');
@@ -103,7 +103,7 @@ test('a rollout is paused, resumed, promoted and aborted', async (t) => {
   await t.test('a rolled-back group needs an explicit --retry to receive traffic', async () => {
     await button(page.getByRole('listitem', { name: 'v2' }), 'Set weight').click();
     const dialog = page.getByRole('dialog');
-    await dialog.getByText('was taken back by a rollback').waitFor();
+    await dialog.getByText('was reverted by a rollback').waitFor();
     assert.ok(await button(dialog, 'Set weight').isDisabled());
     await button(dialog, 'Preview with --retry').click();
     await confirm(page, 'Set weight');

@@ -119,7 +119,7 @@ for (const [name, own, other] of [
       data: { group: 'v2' },
     });
     assert.equal(refused.status(), 403);
-    assert.match(await refused.text(), new RegExp(`may change ${own}.*not ${other}`));
+    assert.match(await refused.text(), new RegExp(`can only change ${own}.*not ${other}`));
 
     await page
       .getByRole('table', { name: 'Services' })

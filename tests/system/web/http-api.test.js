@@ -56,7 +56,7 @@ const errorOf = async (path, json) =>
 test('a rollout request can specify the release and the checked step', async () => {
   assert.match(
     (await errorOf('cart/rollout/promote', { group: 'v41', all: true })).message,
-    /is v42, not v41/,
+    /is for v42, not v41/,
   );
   assert.equal((await errorOf('cart/rollout/resume', { checked_step: 0 })).code, 'conflict');
 });

@@ -66,7 +66,7 @@ def commit_before_teardown(run):
             cart.await_share(name, 50)
             cart.patch_status(promoteFull=True)
             cart.await_end(run, "Healthy", version)
-            cart.await_event(f"Not judged: {third}")
+            cart.await_event(f"Not analyzed: {third}")
         else:
             cart.await_end(run, "Degraded", shipped)
         requests.require_none_to(old_version)
@@ -78,7 +78,7 @@ def remove_argo(run):
     if cart.status()["phase"] != "Healthy":
         cart.commit(run.stable)
         cart.await_end(run, "Healthy", run.stable)
-    follow_guide("Remove Argo")
+    follow_guide("Remove Argo Rollouts")
     cart.await_share("main", 100)
     cart.await_pods(3)
     cart.require_only(run, run.stable)

@@ -43,8 +43,8 @@ def guide(run):
     moved.stop()
     run.cart_traffic = Traffic(CALLERS, RATE)
     run.cart_traffic.start({})
-    follow_guide("Let Argo run the Pods")
-    follow_guide("Ship by a commit", "See a bad image go back")
+    follow_guide("Set up Argo Rollouts")
+    follow_guide("Deploy a new version", "Deploy a bad version")
     cart.await_end(run, "Degraded", "two")
     for text in ["Step 1 of 2", "Step 2 of 2", "Completed:"]:
         cart.await_event(text)

@@ -59,7 +59,7 @@ def installation(run):
     )
     require(first == second, "two runs of helm template differ")
 
-    follow_guide("Reach the registry", "Start the first release", "Call a service")
+    follow_guide("Connect to the registry", "Start the first release", "Call a service")
     requests = [
         json.loads(line)
         for line in kubectl("--namespace shop logs deployment/storefront").stdout.splitlines()

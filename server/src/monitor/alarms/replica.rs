@@ -88,7 +88,7 @@ fn state_diverged_alarm(monitor: &Monitor) -> Option<Alarm> {
          different routes"
     );
     let advice = "Pause deploys and don't finalize an upgrade. To recover, see \
-                  docs/guides/disaster-recovery.md#replicas-have-different-state";
+                  docs/guides/disaster-recovery.md#recover-from-diverged-state";
     Some(Alarm {
         advice: advice.to_owned(),
         ..replica_alarm(id, AlarmKind::StateDiverged, message)
