@@ -20,8 +20,8 @@ use crate::output::{Color, Format};
 /// How long a change waits for acks if `--timeout` is not set.
 pub(crate) const WAIT_DEFAULT: Duration = Duration::from_secs(30);
 
-/// Placeholder value for a bare `--tls`, which tells `demo` to generate certificates. Other
-/// commands require a directory.
+/// The value that `--tls` takes when no directory is given. Only `demo` accepts that form, and
+/// generates its own certificates.
 const NO_DIRECTORY: &str = "DIR";
 
 /// Flags accepted by every command.

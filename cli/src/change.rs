@@ -82,9 +82,9 @@ pub(crate) struct SubmittedChange<T> {
     pub(crate) should_wait: bool,
 }
 
-/// Submits a change and prints the result.
+/// Submits a change and prints the result immediately.
 ///
-/// The result is printed before any wait for acks, which could fail or be interrupted.
+/// Doesn't wait for acks, so the user sees the result even if a later wait fails or is interrupted.
 pub(crate) async fn submit<T: Outcome>(
     context: &Context,
     args: &ChangeArgs,

@@ -10,8 +10,8 @@ use crate::args::{GlobalArgs, WAIT_DEFAULT};
 use crate::error::{CliError, no_quorum_message};
 use crate::output::{Format, Output};
 
-/// How long to retry requests that follow a long wait, so that a brief registry outage doesn't fail
-/// a command that has nearly finished.
+/// Retry timeout for requests that a command makes after a long wait. It's generous so that a brief
+/// registry outage doesn't fail a nearly finished command.
 const NEXT_CHANGE_TIMEOUT: Duration = Duration::from_secs(130);
 
 /// Warning shown when data comes from a leaderless replica.
@@ -57,8 +57,8 @@ impl Context {
 
     /// Returns a context with a fresh timeout, for follow-up work after a long wait.
     ///
-    /// `--timeout` only carries over if it's shorter than [`WAIT_DEFAULT`]. In all other cases,
-    /// acks get the default wait and requests are retried for [`NEXT_CHANGE_TIMEOUT`].
+    /// If `--timeout` is shorter than [`WAIT_DEFAULT`], the new context reuses it. Otherwise, the
+    /// new context waits `WAIT_DEFAULT` for acks and retries requests for [`NEXT_CHANGE_TIMEOUT`].
     pub(crate) fn for_next_change(&self) -> Self {
         let limit = self.timeout.filter(|limit| *limit < WAIT_DEFAULT);
         Self {

@@ -177,8 +177,8 @@ impl CliError {
         self
     }
 
-    /// Rewrites a rejection to refer to flags instead of request fields, and suggests any flags
-    /// that override it.
+    /// Replaces request field names in the registry's error message with the corresponding CLI
+    /// flags. Also suggests any flags that would override the rejection.
     fn map_fields_to_flags(&mut self, details: &ErrorDetails) {
         let rejected_field = details.field.as_deref();
         if let Some((field, flag)) = FLAGS_BY_FIELD
@@ -214,7 +214,7 @@ impl CliError {
         text
     }
 
-    /// Formats the error like the HTTP API, which reports the same names in its `code` field.
+    /// Formats the error as the HTTP API would, with the reason's name in the `code` field.
     pub(crate) fn to_http_json(&self) -> String {
         let document = json!({"error": {
             "code": self.reason.name(),
@@ -238,8 +238,9 @@ impl CliError {
     }
 }
 
-/// Returns the "no quorum" message if any replica reported one. It explains the whole failure, so
-/// other replicas' errors are omitted.
+/// Returns the "no quorum" message if any replica reported it.
+///
+/// A lost quorum explains the whole failure, so the other replicas' errors are omitted.
 pub(crate) fn no_quorum_message(error: &Error) -> Option<String> {
     let Error::Unavailable { errors, .. } = error else {
         return None;

@@ -172,8 +172,8 @@ enum Command {
 impl Command {
     /// Returns whether to verify that all endpoints belong to one cluster before running.
     ///
-    /// Only operator commands are checked. Instances must be able to start even with mixed
-    /// endpoints.
+    /// Only operator commands are checked. Instances must be able to start even if their endpoints
+    /// span several clusters.
     fn needs_same_cluster_check(&self) -> bool {
         match self {
             Self::Serve(_)
@@ -218,7 +218,8 @@ fn run_to_completion(
 ) -> process::ExitCode {
     let result = match runtime {
         Ok(runtime) => {
-            // The heartbeat stops when the runtime is dropped, so an error is always the last line.
+            // The heartbeat task stops when the runtime is dropped, so it can't print a progress
+            // line after the command's final error.
             runtime.spawn(heartbeat::run(output));
             runtime.block_on(work)
         }

@@ -107,7 +107,8 @@ impl Output {
 
     /// Prints text to stdout regardless of the output format.
     ///
-    /// A broken pipe is ignored, because the exit code may depend on a later wait or check.
+    /// A broken pipe is ignored so that the command keeps running. Its exit code may still depend
+    /// on a later step, such as waiting for acks.
     pub(crate) fn text(self, text: &str) -> Result<(), CliError> {
         match to_stdout(text) {
             Err(error) if error.reason() == ErrorReason::BrokenPipe => Ok(()),
@@ -140,8 +141,8 @@ impl Output {
         to_stderr(&format!("{DIM}{text}{DIM:#}\n"));
     }
 
-    /// Prints the outcome of a wait to stderr, so that the result remains the only document on
-    /// stdout.
+    /// Prints the outcome of a wait. Uses stderr, because stdout must contain only the command's
+    /// main result.
     pub(crate) fn final_report<T: Serialize>(self, name: &str, report: &T, text: &str) {
         match self.format {
             Format::Table => self.note(text),
@@ -180,8 +181,8 @@ impl Output {
         }
     }
 
-    /// Updates the status of a wait. A terminal shows it immediately; logs get it with the next
-    /// [`heartbeat`].
+    /// Reports what the command is currently waiting for. On a terminal, `text` appears
+    /// immediately. Otherwise, it's printed with the next [`heartbeat`].
     pub(crate) fn progress(self, text: &str) {
         heartbeat::set_status(text);
         self.draw_progress(text);

@@ -9,7 +9,8 @@ use crate::error::{CliError, ErrorReason};
 use crate::output::format::author;
 use crate::output::rules;
 
-/// Timeout for the check, which runs even after the command's own timeout has expired.
+/// Timeout for checking whether a change was overwritten. The check runs even after the command's
+/// own timeout has expired.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks that the change made at `revision` is still in effect for each service.
@@ -23,8 +24,8 @@ pub(crate) async fn check_routes(
 ) -> Result<(), CliError> {
     let admin = context.admin.clone().with_timeout(CHECK_TIMEOUT);
     for service in services {
-        // A deleted service or an unreachable registry is no evidence that the change was
-        // overwritten.
+        // The history is unavailable if the service was deleted or the registry is unreachable.
+        // Assume that the change wasn't overwritten.
         let Ok(history) = admin.history(service, None).await else {
             continue;
         };
@@ -42,7 +43,8 @@ pub(crate) async fn check_routes(
     Ok(())
 }
 
-/// Returns the change that overwrote the one at `revision`, or `None` if it's still in effect.
+/// Checks whether the change at `revision` was overwritten and, if so, returns the later change
+/// responsible.
 ///
 /// `history` must be ordered newest first.
 fn find_replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
@@ -52,18 +54,19 @@ fn find_replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChan
     let (newer, older) = history.split_at(position);
     let original = older.first()?;
 
-    // The settings may have been overwritten and then restored, so check the newest route first. If
-    // that route lacks them, report the earliest change that overwrote them.
+    // The original change may have been overwritten and then restored, so check the newest route
+    // first. If the change is no longer in effect there, report the earliest change that overwrote
+    // it.
     if !replaces(newer.first()?, original) {
         return None;
     }
     newer.iter().rev().find(|later| replaces(later, original))
 }
 
-/// Returns whether `later` leaves the route without the settings that `original` applied.
+/// Returns whether the settings that `original` applied are no longer in effect after `later`.
 ///
-/// Compares only the first part that `original` changed, in this order: weights, added or removed
-/// rules, policy.
+/// Only one part of the route is compared. If `original` changed the weights, those are compared.
+/// Otherwise, the comparison uses any rules that `original` added or removed, or else the policy.
 fn replaces(later: &RouteChange, original: &RouteChange) -> bool {
     let intended = original.after();
     let current = later.after();

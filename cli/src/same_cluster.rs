@@ -92,8 +92,9 @@ fn find_conflict(responses: &BTreeMap<SocketAddr, GetReplicaIdResponse>) -> Opti
             .or_default()
             .push(address.to_string());
 
-        // One process may listen on several addresses, but two processes with the same cluster and
-        // replica IDs must have been started from copies of the same data directory.
+        // The same cluster and replica IDs may appear twice if one process listens on several
+        // addresses. If the process IDs differ, however, two replicas were started from copies of
+        // one data directory.
         let duplicate = replicas.insert((response.cluster_id, id), (address, response.process_id));
         if let Some((other, process_id)) = duplicate
             && process_id != response.process_id

@@ -73,8 +73,8 @@ fn is_hangup_ignored() -> Option<bool> {
     Some(ignored & 1 == 1)
 }
 
-/// Never resolves. `nohup` can't be detected without `/proc`, and installing a SIGHUP handler would
-/// defeat it.
+/// Never resolves, because SIGHUP isn't handled outside Linux. A handler would override `nohup`,
+/// and without `/proc` there is no way to tell whether `nohup` is in use.
 #[cfg(not(target_os = "linux"))]
 fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
     Ok(std::future::pending())

@@ -20,8 +20,8 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// How often to check that the change hasn't been overwritten.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Minimum extra wait, after all connected callers have acked, that is worth mentioning in the
-/// summary.
+/// A wait can continue after all connected callers have acked. The summary only mentions the extra
+/// time if it's at least this long.
 const EXTRA_WAIT_SHOWN_MIN: Duration = Duration::from_secs(1);
 
 const TIMEOUT_HINT: &str = "the change was applied. Increase --timeout to wait longer, or inspect the callers with \
@@ -36,8 +36,8 @@ pub(crate) struct AckReport {
     pub(crate) progress: AcksResponse,
     /// Time from submitting the change until this report.
     pub(crate) elapsed_ms: f64,
-    /// Time from submitting the change until all connected callers acked it, or `None` if some
-    /// haven't.
+    /// Time from submitting the change until the last connected caller acked, or `None` if some
+    /// callers haven't acked yet.
     pub(crate) propagation_ms: Option<f64>,
     /// The most recent error, if the registry was unavailable when the wait ended.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -96,10 +96,11 @@ pub(crate) async fn for_acks(
 
 /// Follows ack progress until all callers have acked `revision` or the deadline passes.
 ///
-/// Calls `on_progress` for each update. `deadline_for` computes when to stop, given the extra time
-/// needed by callers that poll or cache.
+/// Calls `on_progress` for each update. Polling and caching callers need extra time to see a
+/// change. `deadline_for` receives that extra time and returns the deadline.
 ///
 /// # Errors
+///
 /// Fails if no replica responds before the deadline.
 pub(crate) async fn collect(
     admin: &AdminClient,
@@ -247,7 +248,8 @@ impl AckReport {
         )
     }
 
-    /// Returns a suffix explaining any delay beyond the connected callers' acks.
+    /// Returns a message suffix that explains why the wait outlasts the connected callers' acks, if
+    /// it does.
     fn wait_reason(&self) -> String {
         let waited = self.elapsed().saturating_sub(self.propagation());
         if !self.extra_wait().is_zero() {
@@ -266,7 +268,7 @@ impl AckReport {
         }
     }
 
-    /// Returns the extra time that callers that poll or cache may need.
+    /// Returns how much longer polling or caching callers may take to see the change.
     fn extra_wait(&self) -> Duration {
         self.progress
             .extra_wait

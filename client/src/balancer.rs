@@ -216,11 +216,9 @@ impl BalancerBuilder {
     }
 
     /// Enables HTTP/2 keepalive pings at the given interval. Disabled by default.
-    ///
-    /// Pings are only sent while requests are in flight, and the connection is closed if one goes
-    /// unanswered for 20 seconds. Use them if a proxy closes connections that carry no data. They
-    /// aren't needed to detect dead hosts or hung processes.
-    ///
+    /// Pings are only sent while requests are in flight. If a ping goes unanswered for 20 seconds,
+    /// the connection is closed. Enable pings if a proxy closes connections that carry no data.
+    /// Dead hosts and hung processes are detected even without pings.
     /// By default, gRPC servers in C++, Python, Go and Java close the connection with
     /// `too_many_pings` if pinged more often than every 5 minutes.
     pub fn keepalive_time(mut self, interval: Duration) -> Self {

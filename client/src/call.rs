@@ -68,14 +68,13 @@ pub struct PickInfo {
     pub revision: u64,
 }
 
-/// Maximum transparent retries, which follow attempts that the endpoint never processed. These
-/// don't count against the retry policy.
+/// Maximum transparent retries per request. A retry is transparent if the endpoint never processed
+/// the previous attempt. Transparent retries don't count against the retry policy.
 const TRANSPARENT_RETRIES_MAX: usize = 16;
 
 /// Range of the random delay before the second and later retries, in milliseconds.
-///
-/// The first retry is immediate because it goes to a different endpoint. Failing on two endpoints
-/// suggests a wider problem.
+/// The first retry is immediate because it goes to a different endpoint. Later retries wait,
+/// because failures on two endpoints suggest a wider problem.
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
 
 /// Options that a balancer applies to each request.
@@ -127,7 +126,8 @@ pub(crate) struct Call {
     last_failure: Option<LastFailure>,
     /// The last attempt's endpoint, if that attempt failed without a response.
     failed_endpoint: Option<Arc<Endpoint>>,
-    /// Declared last so that attempts are dropped, and recorded, before the final load report.
+    /// Dropping the channel can trigger the final load report. This field is declared last so that
+    /// the attempts are dropped first, and their outcomes are included in that report.
     channel: Arc<ServiceChannel>,
 }
 
@@ -298,9 +298,9 @@ impl Call {
     }
 
     /// Returns `true` if the request may be sent again.
-    ///
-    /// Safe methods such as GET may be retried if they got no response (RFC 9110, section 9.2.2).
-    /// They have a lower limit, because the request itself may be what crashed the instance.
+    /// A request with a safe method such as GET may be retried if it got no response (RFC 9110,
+    /// section 9.2.2). Unless marked idempotent, such a request gets fewer retries, because the
+    /// request itself may have crashed the instance.
     fn can_retry(&self) -> bool {
         let policy = &self.options.retry;
         let is_safe =
@@ -340,8 +340,9 @@ impl Call {
             self.body.restore(unsent);
         }
 
-        // An unprocessed attempt is only harmless if the request can be resent. If its body was
-        // already consumed, count the attempt as a lost connection.
+        // `NotSent` isn't counted as an error, on the assumption that the request can be resent. If
+        // the body was already consumed, resending is impossible, so record a lost connection
+        // instead.
         if failure.outcome == Outcome::NotSent && !self.body.is_available() {
             failure.outcome = Outcome::ConnectionLost;
         }
@@ -351,8 +352,9 @@ impl Call {
             failure.outcome,
             Outcome::Failure | Outcome::Reset | Outcome::ConnectionLost
         ) {
-            // If a hedge is still in flight, this failure already counts as retried. If not,
-            // `mark_retried` marks it once a retry is actually sent.
+            // A hedge that is still in flight serves as this failure's retry, so record the retry
+            // now. With no hedge, save the endpoint so that `mark_retried` can record a retry if
+            // one is sent.
             if self.attempts.is_empty() {
                 self.failed_endpoint = Some(Arc::clone(&endpoint));
             } else {
@@ -424,8 +426,9 @@ impl Call {
         match self.pick(choice).await {
             Ok(in_flight) => Some(in_flight),
             Err(error) => {
-                // Only return the pick error if the request was never sent. Replacing an earlier
-                // failure would hide that an instance may have processed it.
+                // Only return the pick error if the request was never sent. Otherwise, keep the
+                // earlier failure, which tells the application that an instance may have processed
+                // the request.
                 if self.attempt_count == 0 {
                     self.last_failure = Some(LastFailure::Error(error));
                 }
@@ -434,7 +437,8 @@ impl Call {
         }
     }
 
-    /// Picks an endpoint for a hedge without waiting, excluding those already handling the request.
+    /// Picks an endpoint for a hedge, without waiting. Endpoints that are already handling the
+    /// request are excluded.
     fn pick_hedge(
         &self,
         choice: Option<GroupChoice>,
@@ -451,8 +455,7 @@ impl Call {
         Some(in_flight)
     }
 
-    /// Withdraws an attempt from the retry budget, returning `false` if it's exhausted.
-    ///
+    /// Charges one attempt to the retry budget. Returns `false` if the budget is exhausted.
     /// Transparent retries are always allowed. Also updates the retry metrics.
     fn try_withdraw_budget(&self, is_hedge: bool) -> bool {
         let metrics = self.channel.metrics();
@@ -504,7 +507,7 @@ impl Call {
             None => Err(Error::Transport {
                 service: self.channel.service().to_string(),
                 address: String::new(),
-                reason: "no attempt could be made".to_owned(),
+                reason: "the request could not be attempted".to_owned(),
             }),
         }
     }

@@ -20,7 +20,8 @@ use crate::registry::replicas::{DEFAULT_ENDPOINT, Replicas};
 use crate::static_addresses::StaticAddresses;
 use crate::tls;
 
-/// Longest binary name to use in the default caller name, which the registry limits in length.
+/// Maximum length of the binary's name within the default caller name. The registry limits the
+/// length of caller names.
 const BINARY_NAME_BYTES_MAX: usize = 64;
 
 /// A handle to the registry, used to call services and register instances.
@@ -143,10 +144,10 @@ impl Client {
             .with_group_and_address(group.into(), address.into())
     }
 
-    /// Reports the expiration time of a served certificate that is due for renewal.
-    ///
-    /// The registry raises an alarm until you report `None`. `trimtab run` uses this because its
-    /// child process might not reload its certificate files.
+    /// Reports when the certificate served by an instance expires, once that certificate is due for
+    /// renewal.
+    /// The registry raises an alarm until you report `None`. `trimtab run` uses this because the
+    /// child process might keep serving an old certificate after the files are renewed.
     #[doc(hidden)]
     pub fn report_expiring_certificate(&self, expires_at: Option<SystemTime>) {
         let since_epoch = expires_at
@@ -210,8 +211,8 @@ impl ClientBuilder {
     }
 
     /// Enables per-instance request metrics.
-    ///
-    /// Disabled by default, because the recorder keeps an instance's series after it's removed.
+    /// Disabled by default, because the metrics recorder keeps an instance's time series even after
+    /// the instance is removed.
     pub fn instance_metrics(mut self, enabled: bool) -> Self {
         self.instance_metrics = enabled;
         self

@@ -1,7 +1,6 @@
 //! An adaptive connect timeout that grows while attempts keep timing out.
-//!
-//! Starting short skips dead peers quickly, while growing lets a slow handshake eventually
-//! complete, as in gRPC's connection backoff.
+//! The timeout starts short so that dead peers are skipped quickly. As in gRPC's connection
+//! backoff, it then grows so that a slow handshake can eventually complete.
 
 use std::time::Duration;
 

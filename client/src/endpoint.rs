@@ -65,7 +65,7 @@ impl InFlight {
         }
     }
 
-    /// Sends the request on the reserved HTTP/2 stream, or over HTTP/1.1 if there isn't one.
+    /// Sends the request on the reserved HTTP/2 stream. If no stream was reserved, uses HTTP/1.1.
     pub(crate) fn send(&mut self, request: Request<Body>) -> PendingResponse {
         match &mut self.stream {
             Some(stream) => stream.send(request),
@@ -93,7 +93,8 @@ impl InFlight {
         &self.context
     }
 
-    /// Records the arrival of response headers. `outcome` is set if the headers determine it.
+    /// Records the arrival of response headers. `outcome` is `None` if the result depends on the
+    /// rest of the response.
     pub(crate) fn record_response_start(&mut self, outcome: Option<Outcome>) {
         self.endpoint.connection.record_response();
         if outcome.is_none_or(Outcome::is_healthy_response) {

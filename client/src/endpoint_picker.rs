@@ -195,10 +195,9 @@ impl PickedEndpoint {
     }
 
     /// Returns `true` if the endpoint should no longer receive new requests.
-    ///
-    /// This happens when its group loses its weight, or it's draining, removed, ejected or
-    /// unreachable. Finish the current request, then close the connection. The change is visible
-    /// here before the client acks the new route.
+    /// An endpoint is withdrawn when it's draining, removed, ejected or unreachable, or when its
+    /// group's weight drops to zero. Finish the current request, then close the connection. This
+    /// method reflects a route change before the client acks the new route.
     pub fn is_withdrawn(&self) -> bool {
         !self.channel.accepts_requests(self.in_flight.endpoint())
     }

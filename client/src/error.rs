@@ -23,8 +23,8 @@ pub enum Error {
     #[error("{0}")]
     Rejected(Rejection),
 
-    /// A safety check rejected the change for now, so it wasn't applied but may succeed later.
-    ///
+    /// A safety check rejected the change, but the cause is temporary. Nothing was applied, and a
+    /// retry may succeed.
     /// This happens when too few instances are ready, a group is still in use or a replica is
     /// lagging.
     #[error("{0}")]

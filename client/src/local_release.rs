@@ -15,8 +15,8 @@ pub(crate) struct LocalRelease {
     configured: String,
     /// Whether the release was set explicitly, in which case instances don't override it.
     is_fixed: bool,
-    /// The `SERVICE/GROUP` of each started instance. Holds at most two, which is enough to detect
-    /// ambiguity.
+    /// The distinct `SERVICE/GROUP` values of the started instances. Holds at most two, since it
+    /// only matters whether the instances all belong to the same release.
     instance_releases: Mutex<BTreeSet<String>>,
 }
 
@@ -34,10 +34,9 @@ impl LocalRelease {
         self.caller.subscribe()
     }
 
-    /// Adopts the release of an instance that this client has started.
-    ///
-    /// If its instances belong to different releases, requests can't be attributed to any one of
-    /// them, so this reverts to the configured release.
+    /// Attributes outgoing requests to the release of an instance that this client has started.
+    /// If the client's instances belong to different releases, the attribution would be ambiguous,
+    /// so the configured release is used instead.
     pub(crate) fn record_instance_start(&self, service: &str, group: &str) {
         let release = format!("{service}/{group}");
         let mut instance_releases = self.instance_releases.lock();

@@ -76,11 +76,11 @@ pub struct Drained {
     pub laggards: Vec<String>,
 }
 
-/// A handle that keeps an instance registered until it's drained, deregistered or dropped.
-///
-/// The lease is renewed in the background, and the instance automatically re-registers if it's
-/// lost. Dropping the handle stops the renewals, so callers start preferring other instances and
-/// the registry removes this one when its TTL expires.
+/// A handle that keeps an instance registered until you drain or deregister the instance, or drop
+/// the handle.
+/// The lease is renewed in the background. If the lease is lost, the instance automatically
+/// re-registers. Dropping the handle stops the renewals. Callers then start preferring other
+/// instances, and the registry removes the instance when its TTL expires.
 pub struct Registration {
     instance: Arc<RegisteredInstance>,
     _stop: DropGuard,
@@ -161,10 +161,10 @@ impl RegistrationBuilder {
     }
 
     /// Identifies the process listening at the address. Defaults to the current process.
-    ///
-    /// When registering other processes, use a random number for each, or 0 to tell them apart by
-    /// instance ID. If a different process registers the same address and the old instance has
-    /// stopped sending keepalives, the registry removes the old instance immediately.
+    /// When registering other processes, give each a random number. With 0, the registry tells
+    /// processes apart by instance ID instead. If a different process registers the same address
+    /// and the old instance has stopped sending keepalives, the registry removes the old instance
+    /// immediately.
     #[doc(hidden)]
     pub fn process_id(mut self, process_id: u32) -> Self {
         self.request.process_id = process_id;
@@ -347,8 +347,8 @@ impl Registration {
     }
 
     /// Waits until an operator takes the instance out of rotation with `trimtab instance drain`.
-    ///
-    /// The drain may predate this process. It's also logged as a warning.
+    /// A drain issued before this process started also counts. The client logs a warning for each
+    /// drain.
     #[doc(hidden)]
     pub async fn drained_by_operator(&self) {
         let mut drained = self.instance.lease.drained.subscribe();

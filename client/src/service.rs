@@ -39,8 +39,8 @@ const WAITING_REQUESTS_MAX: usize = 10_000;
 /// How long a request without `wait_for_ready` waits for the registry's first view.
 const FIRST_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an ack waits for the previous picker to be released, in case a thread holding it is
-/// suspended.
+/// Maximum time to delay an ack while requests still hold the previous picker. The wait is bounded
+/// because a thread could be suspended while holding the picker.
 const PICKER_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A handle to a service's endpoints and current picker.
@@ -190,8 +190,8 @@ impl ServiceChannel {
         let _ = version.wait_for(|_| !self.accepts_requests(endpoint)).await;
     }
 
-    /// Counts the request if its intended group is unreachable. Call this once per request, before
-    /// the first pick.
+    /// Records in the load report if the weights would have sent this request to an unreachable
+    /// group. Call this once per request, before the first pick.
     pub(crate) fn count_if_unreachable(
         &self,
         request: Option<&request::Parts>,
@@ -330,9 +330,9 @@ impl ServiceChannel {
 
 impl Shared {
     /// Picks an endpoint without waiting.
-    ///
-    /// The picker is held until the request is counted as in flight, so a newer view isn't acked
-    /// while a request is still being routed with the old one.
+    /// This holds a reference to the picker until the request is counted as in flight. The worker
+    /// waits for that reference, so it doesn't ack a new view while this request is still being
+    /// routed with the old view.
     fn try_pick(
         &self,
         choice: &mut Option<GroupChoice>,
@@ -470,8 +470,8 @@ impl Worker {
             .uses_cached_view
             .store(matches!(source, Source::Disk { .. }), Ordering::Release);
 
-        // An ack promises that no new request will use the old picker, so wait for it to be
-        // released.
+        // An ack promises that no new request will use the old picker. Before acking, wait for
+        // requests to drop their references to that picker.
         let replaced = self.swap_picker();
         let since = Instant::now();
         while Arc::strong_count(&replaced) > 1 && since.elapsed() < PICKER_RELEASE_TIMEOUT {

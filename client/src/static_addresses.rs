@@ -140,7 +140,7 @@ fn build_instance(
     });
     if !is_valid {
         return Err(Error::invalid(format!(
-            "invalid static address {text:?} for {service}; use HOST:PORT, which gets TLS if the \
+            "invalid static address {text:?} for {service}; use HOST:PORT, which uses TLS if the \
              client has a certificate, or http://HOST:PORT for plaintext"
         )));
     }

@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use kube::{Client, Config};
 
-/// Server-side timeout for each watch request. It's short because the API server only checks
-/// permissions when a request starts, and because an idle watch gives no sign that the server is
-/// alive until it completes.
+/// Server-side timeout for each watch request.
+///
+/// A short timeout detects problems sooner. The API server only checks permissions when a request
+/// starts, and an idle watch only shows that the server is alive when the request completes.
 pub(crate) const WATCH_TIMEOUT_SECONDS: u32 = 15;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(WATCH_TIMEOUT_SECONDS as u64 + 5);

@@ -56,8 +56,8 @@ pub(crate) struct Controller {
     pub(crate) sets: watch::Receiver<Sets>,
     /// Whether this is the source's active controller. A standby leaves Rollouts alone.
     pub(crate) is_active: watch::Receiver<bool>,
-    /// Each Event's last message and write time, by Rollout UID and Event key. This only avoids
-    /// redundant writes, so it's safe to lose.
+    /// Each Event's last message and write time, keyed by Rollout UID and Event key. Losing this
+    /// cache in a restart only causes redundant writes.
     pub(crate) written_events: Mutex<HashMap<String, (String, Instant)>>,
     pub(crate) rejections: Mutex<Rejections>,
 }

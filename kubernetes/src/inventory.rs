@@ -138,9 +138,9 @@ impl Inventory {
 
     /// Returns the reason that instance sets can't be built, if any.
     ///
-    /// A service is claimed by the namespace that contains its oldest Pod, and that could be any
-    /// namespace. On startup, no sets are built until every namespace's first Pod list has either
-    /// succeeded or failed.
+    /// On startup, no sets are built until every namespace's first Pod list has succeeded or
+    /// failed. A service is claimed by the namespace with its oldest Pod, so building sets earlier
+    /// could give the service to the wrong namespace.
     pub(crate) fn problem(&self) -> Option<String> {
         for (name, namespace) in &self.namespaces {
             if namespace.problem.is_none() {

@@ -244,8 +244,8 @@ impl WriteSenders {
         }
     }
 
-    /// Drops the writes for services that no longer have Pods, since no further response will
-    /// replace them.
+    /// Drops the writes for services that no longer have Pods. The registry sends no more responses
+    /// about those services, so their writes would otherwise stay forever.
     fn retain_services(&self, sets: &Sets) {
         if let Ok(sets) = sets {
             self.retain(|service| sets.services.contains_key(service));

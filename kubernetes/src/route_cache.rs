@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use trimtab_proto::v1::KnownService;
 
-/// How long after first contact with a new cluster the old cluster's routes are still reported.
-/// Without this limit, a standby could restore a route days later, even after `trimtab forget`.
+/// How long cached routes are offered to a new registry cluster, measured from first contact.
+/// Without this limit, a standby controller could restore a route days later, even after
+/// `trimtab forget`.
 const REPORT_WINDOW: Duration = Duration::from_secs(600);
 
 /// The last known route for each service.
@@ -16,8 +17,9 @@ pub(crate) struct RouteCache {
     cluster: Option<(u64, Instant)>,
     /// Routes from the current cluster, by service.
     current: HashMap<String, CachedRoute>,
-    /// Unreported routes from earlier clusters. They're kept separately so that they aren't
-    /// overwritten by a route that the new cluster guessed or restored from a backup.
+    /// Routes from earlier clusters that haven't been reported to the current cluster yet. The
+    /// current cluster may send a route that it guessed or restored from a backup, and that route
+    /// must not overwrite these.
     unreported_routes: HashMap<String, CachedRoute>,
 }
 
@@ -68,7 +70,8 @@ impl RouteCache {
 
     /// Records that the current cluster accepted the reported route.
     ///
-    /// The route stays cached until the cluster sends its own, in case it loses its data again.
+    /// The registry could lose its data again, so the route stays cached until the cluster sends a
+    /// replacement.
     pub(crate) fn mark_reported(&mut self, service: &str) {
         if let Some((service, cached)) = self.unreported_routes.remove_entry(service) {
             self.current.entry(service).or_insert(cached);

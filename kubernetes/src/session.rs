@@ -19,12 +19,12 @@ use crate::route_cache::RouteCache;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often to resend a set with rejected instances. This is short because an operator may allow
-/// them at any moment.
+/// How often to resend a set with rejected instances. The interval is short because an operator may
+/// lift the restriction at any moment.
 const REJECTED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often to resend an unchanged set, which restores any instances that an operator removed
-/// while the source was running.
+/// How often to resend an unchanged set. Resending restores any instances that an operator removed
+/// while this controller was running.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Sets are held back while this many requests are in flight, so that heartbeats don't get stuck
@@ -132,8 +132,8 @@ impl Session {
             .as_ref()
             .is_none_or(|(last, _)| *last != heartbeat);
         if has_changed {
-            // Resend everything. If a namespace has become readable again, even an unchanged set
-            // may now remove instances from it.
+            // Resend every set. The registry keeps an unreadable namespace's instances, so once the
+            // namespace is readable again, even an unchanged set may remove some.
             self.sets.clear();
             self.services = None;
         } else if self.heartbeat_due().is_some_and(|due| now < due) {

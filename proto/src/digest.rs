@@ -1,11 +1,12 @@
 //! View digests, which callers use to verify deltas. See `ViewDelta` in `view.proto` for the
 //! specification.
 //!
-//! A digest is a sum of hashes, so it can be updated incrementally by subtracting the old part's
-//! hash and adding the new one.
+//! A digest is a sum of hashes: one per instance, plus one for the rest of the view. To update a
+//! digest when an instance changes, subtract the instance's old hash and add its new hash.
 //!
-//! The set of hashed fields is frozen. An older client can't hash a field it doesn't know, so
-//! adding one here would make it reject deltas and fetch the full view after every change.
+//! The set of hashed fields is frozen, because older clients can't hash fields they don't know. If
+//! a field were added, those clients would reject deltas and fetch the full view after every
+//! change.
 
 #![allow(
     clippy::needless_update,

@@ -99,7 +99,7 @@ pub const SERVICES_PER_PAGE_MAX: u32 = 1_000;
 /// How long a group or service can go without instances before it's hidden from listings.
 pub const HIDDEN_AFTER: std::time::Duration = std::time::Duration::from_secs(24 * 3_600);
 
-/// HTTP response header set by a replica with no leader, whose data may be stale.
+/// HTTP response header warning that the data may be stale because the replica has no leader.
 pub const STALE_HEADER: &str = "trimtab-possibly-stale";
 
 /// Returns the XXH3-64 (seed 0) checksum used for encoded views and snapshots.
@@ -129,8 +129,8 @@ impl std::fmt::Debug for Checksum {
     }
 }
 
-/// Maximum service size, in instances, for which callers report successful requests per instance.
-/// They only do so while traffic is split between groups.
+/// Callers report per-instance success counts only if the service has at most this many instances
+/// and its traffic is split between groups.
 pub const COUNTED_INSTANCES_MAX: usize = 64;
 
 /// Maximum number of instances in a load report.

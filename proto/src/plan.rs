@@ -81,7 +81,8 @@ impl FromStr for IgnoreRule {
     fn from_str(text: &str) -> Result<Self, ParseError> {
         match text.split_once(':') {
             None => Ok(Self::new(text)),
-            // An unset variable in `success-rate:$METHOD` must not disable the whole signal.
+            // Reject an empty scope. Otherwise, a script that passes `success-rate:$METHOD` with
+            // `METHOD` unset would disable the whole signal.
             Some((_, "")) => Err(ParseError::Ignore),
             Some((signal, scope)) => Ok(Self {
                 signal: signal.to_owned(),

@@ -5,5 +5,6 @@ mod status;
 
 pub use self::status::{Outcome, Status};
 
-/// Number of sets that sticky requests are divided into, by the last digit of their bucket.
+/// Number of bucket sets. A sticky request belongs to the set given by the last digit of its bucket
+/// number.
 pub const BUCKET_SETS: u8 = 10;

@@ -1,4 +1,5 @@
-//! Detects route settings from a newer release, which prost drops while decoding.
+//! Detects route settings that were added in a newer release. prost drops unknown fields while
+//! decoding, so a route with such settings no longer matches the replica's checksums.
 
 use prost::Message as _;
 

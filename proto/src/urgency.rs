@@ -17,8 +17,9 @@ impl DescribeResponse {
 
 /// Sorts services by urgency, then by name.
 ///
-/// Services affected by a cascading failure are listed directly after its likely cause. Among
-/// equally healthy services, those causing failures elsewhere come first.
+/// In a cascading failure, the service that is the likely cause is directly followed by the
+/// services it affects. Among equally healthy services, those causing failures elsewhere come
+/// first.
 pub fn sort_by_urgency(services: &mut [DescribeResponse]) {
     let health: HashMap<String, _> = services
         .iter()

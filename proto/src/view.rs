@@ -1,7 +1,7 @@
 //! Encodes and decodes complete views.
 //!
-//! A release's instances share most of their metadata, which would dominate a view's size if it
-//! were repeated. The encoding therefore includes each pair only once.
+//! A release's instances share most of their metadata, and repeating it for every instance would
+//! dominate the view's size. The encoding therefore includes each key-value pair only once.
 
 use std::collections::BTreeMap;
 use std::mem::take;

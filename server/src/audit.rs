@@ -41,7 +41,8 @@ const QUEUE_MAX: usize = 100_000;
 /// Maximum amount of output to buffer while the file is unwritable.
 const BUFFER_BYTES_MAX: usize = 8 << 20;
 
-/// Buffer size that triggers a write. A single change can overshoot this by 2 MB.
+/// Buffer size that triggers a write. The lines for a single change can push the buffer 2 MB past
+/// this size.
 const WRITE_THRESHOLD_BYTES: usize = 1 << 20;
 
 /// How often the writer retries a failed write and emits aggregated request counts.
@@ -204,8 +205,9 @@ impl Audit {
     fn queue_new_changes(&self, registry: &Registry, changes: impl FnOnce() -> Vec<Entry>) {
         let Some(inner) = &self.0 else { return };
 
-        // If the file's last revision is unknown, only log changes made after this call. The queued
-        // revision never decreases, so replayed changes aren't logged twice.
+        // If we don't know the last revision in the file, skip everything applied so far and only
+        // log later changes. `queued_revision` never decreases, so replaying the Raft log doesn't
+        // produce duplicate lines.
         let applied = registry.applied().revision();
         let mut queued_revision = inner.queued_revision.lock();
         let before = queued_revision.unwrap_or(applied);
@@ -251,8 +253,8 @@ impl Inner {
     fn send(&self, entry: Entry) {
         let lines = entry.lines();
         let queued_lines = &self.shared.queued_lines;
-        // Drop lines when the queue is full so that senders never block on the disk. Control
-        // entries are exempt because their senders wait for a reply.
+        // Drop lines when the queue is full so that senders never block on the disk. `Cluster` and
+        // `Flush` entries are never dropped, because their senders wait for a reply.
         if lines > 0 && queued_lines.load(Ordering::Relaxed) + lines > QUEUE_MAX {
             self.shared.drop_lines(lines);
             return;

@@ -62,7 +62,7 @@ pub(crate) struct Callers {
     /// Traffic reported by this replica's callers.
     pub(crate) reports: Arc<Reports>,
     pub(crate) disruptions: Arc<Disruptions>,
-    /// Detects when callers lose their replica.
+    /// Detects when callers are disconnected from their replica.
     pub(crate) poller: Arc<Poller>,
     /// Collects acks from all replicas.
     pub(crate) ack_collector: Arc<AckCollector>,
@@ -73,7 +73,7 @@ pub(crate) struct Callers {
     cluster: Arc<Cluster>,
 }
 
-/// Stores that are updated as log entries are applied, and so must exist before Raft starts.
+/// State updated by applying log entries. It must be created before Raft starts.
 #[derive(Clone, Debug)]
 pub(crate) struct CallerStores {
     pub(crate) views: Arc<Views>,
@@ -96,8 +96,8 @@ impl CallerStores {
 impl Callers {
     /// Creates the component and spawns its tasks.
     ///
-    /// Set `is_restart` if the data directory is from a previous run, whose callers may still
-    /// reconnect.
+    /// Set `is_restart` if the replica has run with this data directory before. In that case,
+    /// callers from the previous run may still reconnect.
     pub(crate) fn start(
         tasks: &Supervisor,
         cluster: &Arc<Cluster>,

@@ -31,8 +31,8 @@ pub(crate) mod save_snapshot;
 pub mod size_quota;
 mod version;
 
-/// How long a newly created, empty registry is considered to be warming up. If it replaces a lost
-/// registry, instances need a few seconds to re-register.
+/// How long a newly created, empty registry is considered to be warming up. The new registry may be
+/// replacing one whose data was lost, in which case instances need a few seconds to re-register.
 pub const WARMUP_PERIOD: Duration = Duration::from_secs(10);
 
 /// Gives other components access to Raft, the peers and this replica's readiness.
@@ -47,7 +47,8 @@ pub(crate) struct Cluster {
     pub(crate) disk: DiskUsageMeter,
     /// Tracks other clusters that consider this replica a member.
     pub(crate) other_clusters: OtherClusters,
-    /// The replicas whose outcome hash differs from this one's.
+    /// Peers that applied the same log as this replica but got different results, according to
+    /// their outcome hashes.
     pub(crate) diverged_peers: Mutex<BTreeSet<ReplicaId>>,
     pub(crate) started: Instant,
     /// When [`WARMUP_PERIOD`] ends, if this process created the registry.

@@ -45,9 +45,9 @@ pub const REPLICAS_MAX: usize = VOTERS_MAX;
 const DEFAULT_SNAPSHOT_COUNT: u64 = 10_000;
 /// Valid range for `--memory-limit`. Anything larger was probably given in bytes.
 const MEMORY_LIMIT_RANGE_MIB: RangeInclusive<usize> = 64..=1 << 20;
-/// Maximum `--election-timeout`. A partitioned leader can keep acknowledging keepalives for this
-/// long after its successor is elected, so a timeout close to the lease TTL would let leases
-/// expire.
+/// Maximum `--election-timeout`. After a new leader is elected, a partitioned leader can keep
+/// acknowledging keepalives for an election timeout. The new leader never sees those keepalives, so
+/// a timeout close to the lease TTL would let leases expire.
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// Maximum `--mass-expiry-hold`. Network failures are normally fixed well within this time, and
 /// dead instances shouldn't linger any longer.
@@ -97,8 +97,8 @@ pub struct Config {
     pub prometheus: PrometheusSettings,
     /// Number of log lines that the process has dropped, exported as a metric.
     pub dropped_log_lines: Arc<AtomicU64>,
-    /// Base election timeout. Followers start an election after not hearing from the leader for one
-    /// to two times this long.
+    /// Base election timeout. A follower starts an election if it doesn't hear from the leader for
+    /// a random period between this timeout and twice this timeout.
     pub election_timeout: Duration,
 }
 

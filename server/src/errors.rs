@@ -85,7 +85,8 @@ impl From<ProposeError> for Status {
             | ProposeError::Unavailable { .. }
             | ProposeError::Halted { .. }
             | ProposeError::Stopped { .. } => Code::Unavailable,
-            // The change may have been applied, so avoid UNAVAILABLE, which clients retry.
+            // Clients retry on UNAVAILABLE. That isn't safe here, because the change may already
+            // have been applied.
             ProposeError::Unknown { .. } => Code::Unknown,
             ProposeError::Overloaded { .. } => Code::ResourceExhausted,
             ProposeError::TooLarge { .. } => Code::InvalidArgument,

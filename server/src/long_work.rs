@@ -3,8 +3,8 @@
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
-/// Runs `work` on the current thread. If `is_long` is set and the runtime is multithreaded, the
-/// thread's other tasks are handed off first.
+/// Runs `work` on the current thread. If `is_long` is set and the runtime is multithreaded, Tokio
+/// first moves this thread's other tasks to another thread.
 pub(crate) fn run<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
     let has_other_threads = || {
         let runtime = Handle::try_current();

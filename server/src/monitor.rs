@@ -60,8 +60,9 @@ pub(crate) struct Monitor {
     /// leader.
     pub(crate) analysis: Arc<Mutex<Option<Controller>>>,
     state: MonitorState,
-    /// Limits service descriptions to one at a time. A large service takes milliseconds to
-    /// describe, so concurrent requests could delay heartbeats between replicas.
+    /// Ensures that only one service description is built at a time. Describing a large service
+    /// takes milliseconds of CPU time, so concurrent requests could delay heartbeats between
+    /// replicas.
     describe_lock: tokio::sync::Mutex<()>,
     /// A random ID that distinguishes replicas running on copies of the same data directory.
     process_id: u64,

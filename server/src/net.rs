@@ -54,8 +54,8 @@ pub(crate) struct Net {
 impl Net {
     /// Starts the background maintenance tasks. `main` is the address of the main port.
     ///
-    /// The acceptor is created earlier and passed in, because a replica serves requests even before
-    /// it joins a cluster.
+    /// `acceptor` is passed in because the replica already needs it during bootstrap, to serve
+    /// requests before joining a cluster.
     pub(crate) fn start(
         tasks: &Supervisor,
         acceptor: Acceptor,

@@ -166,7 +166,8 @@ impl Node {
         .await?;
         ports.open_as_member(&config).await?;
 
-        // Start Raft, along with the state that applied entries update.
+        // Start Raft. Applying log entries updates the instances and the timeline, so create those
+        // first.
         let local = local_replica(&config, &storage, address);
         let raft_runtime = RaftRuntime::start().map_err(NodeError::RaftRuntime)?;
         let peers = Peers::new(local, config.members.clone(), raft_runtime.handle().clone())?;

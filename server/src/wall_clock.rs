@@ -1,8 +1,11 @@
 //! The wall clock, for timestamps that are stored, transmitted or shown to operators.
 //!
-//! Leases and Raft timeouts don't use it because it can jump. A few decisions do compare it with a
-//! stored timestamp, such as when to end a drain that predates this process, whether a route
-//! changed recently, and whether a webhook event is too old to send.
+//! The wall clock can jump, so leases and Raft timeouts don't use it. A few decisions do compare
+//! the wall clock with a stored timestamp, for example:
+//!
+//! - when to end a drain that began before this process started
+//! - whether a route changed recently
+//! - whether a webhook event is too old to send
 
 use std::time::SystemTime;
 

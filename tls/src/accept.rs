@@ -40,7 +40,8 @@ pub struct AcceptOptions {
     pub allow_plaintext: bool,
 }
 
-/// A client that holds the key to an otherwise valid certificate that has expired or been revoked.
+/// The error for a client whose certificate has expired or been revoked. The certificate is
+/// otherwise valid, and the client has proven that it holds the private key.
 ///
 /// [`accept`] returns this wrapped in an [`io::Error`].
 #[derive(Debug, thiserror::Error)]
@@ -87,7 +88,8 @@ pub async fn accept(
 
         stream.write_all(TLS_REQUIRED_RESPONSE).await?;
         stream.shutdown().await?;
-        // Closing with unread data would reset the connection before the client sees the reason.
+        // Discard the client's input first. Closing a socket with unread data resets the
+        // connection, and the client wouldn't see our error message.
         copy(&mut stream.take(REJECTED_READ_MAX), &mut sink()).await?;
         return Err(io::Error::other("the client does not use TLS"));
     }

@@ -89,8 +89,8 @@ impl CaFile {
 
 /// Reads a certificate or key file, rejecting special and oversized files.
 ///
-/// When root renews another user's certificate, that user must not be able to hang it with a named
-/// pipe or an endless file.
+/// Root may read another user's files while renewing a certificate. That user must not be able to
+/// hang the renewal by substituting a named pipe or an endless file.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     let invalid = |reason: String| TlsError {
         path: path.to_owned(),

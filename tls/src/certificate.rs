@@ -54,8 +54,8 @@ pub enum CertificateError {
 impl Certificate {
     /// Parses a certificate without verifying its signature.
     pub fn parse(certificate: &CertificateDer<'_>) -> Result<Certificate, CertificateError> {
-        // Read the names with webpki, so that they're the same ones it checks against name
-        // constraints.
+        // webpki enforces name constraints, so use its parser here too. That way, we read exactly
+        // the names that were checked.
         let parsed =
             EndEntityCert::try_from(certificate).map_err(|_| CertificateError::Encoding)?;
         let validity = Validity::from_der(certificate).ok_or(CertificateError::Encoding)?;

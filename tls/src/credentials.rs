@@ -1,7 +1,8 @@
 //! A process's certificate, key and trusted CAs, reloaded automatically from a directory.
 //!
-//! The files are reread on use, at most once per second, because file watchers miss the symlink
-//! swaps that Kubernetes uses. If a reload fails, the previous credentials stay in use.
+//! Kubernetes updates the files by swapping a symlink, which file watchers miss. The files are
+//! therefore reread on use, at most once per second. If a reload fails, the previous credentials
+//! stay in use.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -88,7 +89,8 @@ pub struct LoadedCredentials {
     ca: TrustAnchor<'static>,
     key: Arc<SingleCertAndKey>,
     bundle: Bundle,
-    /// The currently trusted subset of `bundle`. The snapshot is replaced whenever this changes.
+    /// The CAs in `bundle` that are currently trusted. When that set changes, the whole
+    /// `LoadedCredentials` is replaced.
     roots: Arc<RootCertStore>,
     max_grace: Duration,
     revoked: Revoked,
@@ -257,7 +259,8 @@ impl LoadedCredentials {
     pub fn issuing_ca(&self, client: &CertificateChain) -> Option<CaId> {
         let find =
             |anchor: &TrustAnchor<'static>| self.bundle.cas().find(|ca| *ca.0 == *anchor).cloned();
-        // Searching for the path verifies the signatures again, so avoid it in the common case.
+        // Usually only one CA is trusted, so it must be the issuer. This avoids a path search,
+        // which would verify the signatures again.
         if let [only] = self.roots.roots.as_slice() {
             return find(only);
         }
@@ -332,7 +335,8 @@ impl LoadedCredentials {
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_cert_resolver(Arc::clone(&self.key) as _);
 
-        // A resumed connection would keep the identity of an earlier certificate.
+        // Disable session resumption, because a resumed connection would keep the identity from an
+        // earlier certificate.
         config.resumption = Resumption::disabled();
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(config)
@@ -400,7 +404,8 @@ pub fn is_host(name: &str) -> bool {
 
 /// Converts `host` to a TLS server name.
 ///
-/// An invalid host becomes a placeholder address, so that server can't be verified by hostname.
+/// An invalid host is replaced with a placeholder address. Such a server can't be verified by
+/// hostname.
 pub fn server_name(host: &str) -> ServerName<'static> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     match ServerName::try_from(host.to_owned()) {

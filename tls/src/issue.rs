@@ -163,13 +163,14 @@ impl IssuedCertificate {
 
     /// Writes `tls.crt`, `tls.key` and `ca.crt` to `directory`.
     ///
-    /// Each file is replaced atomically and keeps its owner. Other CAs in `ca.crt` are preserved if
-    /// it already includes this one.
+    /// Each file is replaced atomically and keeps its owner. If `ca.crt` already includes the
+    /// issuing CA, the file's other CAs are preserved.
     ///
     /// # Errors
     ///
     /// Fails on I/O errors, or if the directory is world-writable or owned by another non-root
-    /// user, who could then steal the key or add a CA. Group write access is allowed.
+    /// user. In such a directory, someone else could steal the key or add a CA. Group write access
+    /// is allowed.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         create_private_directory(directory)?;
         let directory = OpenDirectory::open(directory)?;

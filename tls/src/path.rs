@@ -111,7 +111,8 @@ pub(crate) fn find_best(
     let parsed = EndEntityCert::try_from(certificate).map_err(PathError::Other)?;
 
     let found = RefCell::new(Vec::new());
-    // webpki stops at the first accepted path, so record and reject each one to enumerate them all.
+    // We need every path, but webpki stops as soon as this callback accepts one. Record each path
+    // and then reject it, so that the search continues.
     let collect = |path: &VerifiedPath<'_>| {
         found.borrow_mut().extend(Path::from_verified(path));
         Err(Error::UnknownIssuer)

@@ -28,8 +28,9 @@ pub struct Probe {
 
 /// Performs a health check handshake, offering `protocols` through ALPN.
 ///
-/// The server must have the same identity as `credentials`, which is what its callers will expect.
-/// Without `credentials`, any certificate is accepted, so don't send secrets over the connection.
+/// The server must present the identity in `credentials`, because the server's callers will expect
+/// that identity. Without `credentials`, any certificate is accepted, so don't send secrets over
+/// the connection.
 pub async fn connect(
     stream: TcpStream,
     host: &str,

@@ -31,8 +31,8 @@ pub enum Role {
     Backup(Arc<str>),
     /// The sync controller that manages this source's instances.
     Source(Arc<str>),
-    /// An authenticating proxy. It has no permissions of its own; each request uses its user's
-    /// role.
+    /// An authenticating proxy. The proxy has no permissions of its own. Each request is authorized
+    /// with the role of the user who sent it.
     Proxy(Arc<str>),
     /// A read-only client. Naming readers lets them be revoked individually.
     Reader(Option<Arc<str>>),

@@ -60,7 +60,7 @@ impl Expected {
                     found: identity,
                     expected: match id {
                         Some(id) => format!("replica {id}"),
-                        None => "a replica of the registry".to_owned(),
+                        None => "a registry replica".to_owned(),
                     },
                 })),
             },
@@ -131,9 +131,9 @@ fn certificate_error(error: impl std::error::Error + Send + Sync + 'static) -> E
 
 /// Verifies a certificate, accepting an expired one during its grace period.
 ///
-/// `verify` checks the certificate as of a given time. If it fails at `now`, it's retried at the
-/// last valid second of each path that is still in its grace period. This waives the expiry while
-/// enforcing every other check.
+/// `verify` checks the certificate as of a given time, and is first called with `now`. If that
+/// fails, each certification path still in its grace period is checked as of its last valid second.
+/// This waives the expiry while enforcing every other check.
 fn verify_with_grace<T>(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -165,7 +165,8 @@ fn verify_with_grace<T>(
         }
     }
 
-    // Prefer an error from before the expiry, since it shows the real reason for the rejection.
+    // If verification also failed at a time before the certificate expired, return that error. It
+    // shows the real reason for the rejection.
     Err(error_before_expiry.unwrap_or(error_now))
 }
 
@@ -403,8 +404,8 @@ impl ClientVerifier {
 
     /// Rejects and records an expired or revoked certificate.
     ///
-    /// This must be called after the signature check, because nothing else rejects these
-    /// certificates.
+    /// Call this once the client's signature has been verified. The call is required, because
+    /// nothing else rejects these certificates.
     fn enforce_verdict(&self) -> Result<(), Error> {
         match self.verdict.get() {
             Some(Ok(certificate)) => {
@@ -427,7 +428,8 @@ impl ClientVerifier {
         self.rejected_identity
             .get_or_init(|| certificate.identity.clone());
 
-        // The list tracks clients that need a renewal, so leave out revoked ones.
+        // `expired_clients` lists the clients that need a renewed certificate, so leave out revoked
+        // clients.
         if rejection.error != CertificateError::Revoked.into() {
             self.expired_clients.add(certificate.clone());
         }

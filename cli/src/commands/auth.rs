@@ -106,8 +106,8 @@ async fn revoke(args: &IdentityArgs, force: bool, context: &Context) -> Result<(
         .revoke(&identity, force)
         .await?;
 
-    // The revocation has already been committed and the status is only used for warnings, so
-    // failing to fetch it must not fail the command.
+    // The revocation is already committed, and the cluster status is only needed for warnings.
+    // Don't fail the command if the status can't be fetched.
     let replicas = match context.admin.cluster_status().await {
         Ok(status) => status.replicas,
         Err(_) => Vec::new(),

@@ -36,8 +36,8 @@ Examples:
 /// Default lifetime of a new certificate. Renewals keep the previous certificate's lifetime.
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(90 * 86_400);
 
-/// Hostnames included in every replica certificate, because gRPC xDS clients verify all replicas
-/// against a single name.
+/// Hostnames included in every replica certificate. The replicas need a name in common, because a
+/// gRPC xDS client verifies them all against a single hostname.
 const COMMON_HOSTS: [&str; 4] = ["trimtab", "localhost", "127.0.0.1", "::1"];
 
 #[derive(Debug, Args)]
@@ -179,7 +179,8 @@ fn issue_to_directory(args: &IssueArgs, output: Output) -> Result<(), CliError> 
         _ => args.host.clone(),
     };
 
-    // Hold the directory open so that another user can't swap it between the check and the write.
+    // Hold the output directory open, so that another user can't substitute a different directory
+    // between `check_replacement` and the write.
     let open = OpenDirectory::open(&args.out).ok();
     let out = open.as_ref().map_or(&*args.out, OpenDirectory::path);
     let previous_lifetime = check_replacement(args, out, &authority)?;

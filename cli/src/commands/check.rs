@@ -58,7 +58,8 @@ struct Check {
     message: String,
     /// Suggested fix. Empty if the check passed.
     advice: String,
-    /// The alarm details at the end of `message`, which text output moves below the advice.
+    /// The trailing part of `message` that contains an alarm's details. Text output prints this
+    /// part separately, below the advice.
     #[serde(skip)]
     details: String,
 }
@@ -202,9 +203,10 @@ async fn check_service(
     Ok(())
 }
 
-/// Returns a service's failed checks, to print as warnings after its rollout has started.
+/// Runs a service's checks and returns those that failed, for printing as warnings after a rollout
+/// starts.
 ///
-/// This is best effort: the rollout proceeds regardless, so checks that can't be run are skipped.
+/// The rollout proceeds regardless, so checks that can't be run are skipped.
 pub(crate) async fn warnings(context: &Context, service: &str) -> Vec<String> {
     let Ok(status) = context.admin.describe(service).await else {
         return Vec::new();

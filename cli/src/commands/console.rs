@@ -89,7 +89,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Binds the proxy and returns its URL, including the token, and a future that runs it.
+/// Binds the proxy. Returns the console URL, including its access token, and a future that runs the
+/// proxy.
 pub(crate) async fn start(
     replicas: Replicas,
     listen: SocketAddr,
@@ -125,8 +126,8 @@ async fn open_browser(url: String) -> io::Result<()> {
         _ => return Ok(()),
     };
 
-    // Process arguments are visible to other users and would leak the token, so pass the browser a
-    // private file that redirects to the URL.
+    // The URL contains the access token, and other users can see process arguments. Instead of the
+    // URL, pass the browser a private file that redirects there.
     let page = NamedTempFile::with_suffix(".html")?;
     let redirect = format!(r#"<meta http-equiv="refresh" content="0;url={url}">"#);
     tokio::fs::write(&page, redirect).await?;

@@ -105,8 +105,8 @@ async fn check_in_effect(
     let id = &submitted.instance_id;
     let status = admin.describe(&submitted.service).await;
     let instances = status.map(|status| status.instances).unwrap_or_default();
-    // An unreachable registry or an unregistered instance is no evidence that the adjustment was
-    // overwritten.
+    // If the registry is unreachable or the instance isn't registered, the adjustment can't be
+    // checked. Assume that it's still in effect.
     let Some(current) = instances.iter().find(|detail| detail.instance().id == *id) else {
         return Ok(());
     };

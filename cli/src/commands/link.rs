@@ -79,8 +79,8 @@ struct DesiredImport {
     problem: Option<String>,
 }
 
-/// A service's imported instances. The writer uses pointer equality to skip sets it has already
-/// sent.
+/// A service's imported instances. The sync task compares `Arc` pointers to avoid resending an
+/// unchanged set.
 type InstanceSet = Arc<[SourceInstance]>;
 
 pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliError> {
@@ -104,8 +104,8 @@ pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliE
     };
 
     let work = async {
-        // Fetch the allowed services before starting the writer, because its first write removes
-        // the imports of every service it doesn't list.
+        // Fetch the allowed services before syncing to the local registry. The first sync removes
+        // the imported instances of any service missing from the list.
         let (allowed_tx, allowed_rx) = watch::channel(link.allowed_services(&local).await?);
         link.set_services(&allowed_rx.borrow());
 
@@ -126,7 +126,8 @@ pub(crate) async fn run(args: &LinkArgs, global: &GlobalArgs) -> Result<(), CliE
 
 /// Resolves with an error if both clients point to the same registry, and never resolves otherwise.
 ///
-/// Runs concurrently with the imports, because the remote region may be unreachable on startup.
+/// The remote region may be unreachable on startup, so this check runs alongside the imports
+/// instead of blocking them.
 async fn reject_self_link(from: &str, local: &AdminClient, remote: &AdminClient) -> CliError {
     loop {
         match tokio::try_join!(local.cluster_id(), remote.cluster_id()) {

@@ -67,8 +67,8 @@ pub(crate) async fn run(
     let builder = client.register(&args.service, &args.group, &args.address);
     let mut instance = args.instance.apply(builder);
     if args.instance.id.is_some() {
-        // Invocations that share an `--id` represent one process, so they must report the same
-        // process ID.
+        // Separate runs of this command with the same `--id` stand in for a single process. Use a
+        // fixed process ID so that the registry treats them as one.
         instance = instance.process_id(0);
     }
     if let Some(startup_timeout) = global.timeout {

@@ -70,8 +70,8 @@ struct Rerouted {
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "result", rename_all = "snake_case")]
 enum Outcome {
-    /// The service now follows the newest reported route, or uses the only group with ready
-    /// instances.
+    /// The route was changed, either to the newest route that instances reported or to the only
+    /// group with ready instances.
     Rerouted { to: Route },
     /// Several groups have ready instances, so the operator must choose one.
     MultipleReady,
@@ -176,8 +176,8 @@ async fn change_route(
         return Err(CliError::new(ErrorReason::Conflict, message));
     }
 
-    // A newer registry may store settings that this binary doesn't know about and would drop. To
-    // preserve them, only send the policy and rules if they have changed.
+    // Only send the policy and rules if they have changed. A newer registry may store settings that
+    // this binary doesn't know about, and resending would erase those settings.
     let changes_policy = new_route.policy != current.route().policy;
     let changes_rules = new_route.rules != current.route().rules;
     let target = ShiftTarget::Weights(new_route.weights_by_group());
@@ -298,7 +298,7 @@ fn result_cell(result: &Outcome, dry_run: bool) -> Cell {
             Cell::styled(format!("would be {}", route_line(to)), GOOD)
         }
         Outcome::Rerouted { to } => Cell::styled(format!("now {}", route_line(to)), GOOD),
-        Outcome::MultipleReady => Cell::styled("choose one, see below", NOTICE),
+        Outcome::MultipleReady => Cell::styled("choose one (see below)", NOTICE),
         Outcome::NoneReady => Cell::styled("no ready instances: start some", BAD),
         Outcome::Suspect => Cell::styled("has suspect instances: try again in a minute", NOTICE),
         Outcome::Unchanged => Cell::styled("not changed", BAD),
@@ -389,7 +389,7 @@ mod tests {
             plain,
             "\
 SERVICE  ROUTE     READY           RESULT
-catalog  v41 100%  v42: 4, v43: 4  choose one, see below
+catalog  v41 100%  v42: 4, v43: 4  choose one (see below)
 trimtab switch catalog v42
 trimtab switch catalog v43
 "

@@ -69,20 +69,20 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
         let outcome = context.admin.rollback(&targets, options).await?;
         for change in &outcome.changes {
             let verb = if outcome.dry_run {
-                "would go"
+                "would route"
             } else {
-                "now goes"
+                "routed"
             };
             let route = route_line(change.after());
-            let note = format!("traffic for {} {verb} to {route}", change.service);
+            let note = format!("{verb} {} traffic to {route}", change.service);
             context.output.note(&note);
         }
         Ok(outcome)
     };
     let result = change::submit_route_change(context, &args.change, &services, send).await;
 
-    // A hung caller makes the wait time out, and is also likely to have requests in flight to the
-    // rolled-back group. Report in-flight requests after a timeout too.
+    // Report in-flight requests even if the wait for acks timed out. The cause may be a hung
+    // caller, which is likely to still have requests in flight to the rolled-back group.
     let is_applied = match &result {
         Ok(()) => true,
         Err(error) => error.reason() == ErrorReason::WaitTimeout,

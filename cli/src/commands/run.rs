@@ -208,8 +208,8 @@ pub(crate) async fn run(
 
     let part_of = format!("{}/{}", args.service, args.group);
     let zone = args.instance.zone.as_deref().unwrap_or_default();
-    // The relay stops when dropped, so it must stay in scope until the child exits. Most
-    // applications don't use it, so failing to start it isn't fatal.
+    // The xDS relay stops when dropped, so keep it in scope until the child exits. A failure to
+    // start the relay isn't fatal, since most applications don't use xDS.
     let relay = XdsRelay::start(global, output, &plan.log.id, zone, &part_of).await;
     match &relay {
         Ok(relay) => plan
@@ -324,8 +324,8 @@ impl RunArgs {
             ("TRIMTAB_INSTANCE_ID", id.to_owned()),
             ("TRIMTAB_ADDRESS", address.to_owned()),
             ("TRIMTAB_ZONE", zone),
-            // The supervisor owns the registration, so a child that uses the client crate must not
-            // register itself, and its TLS setting must match the registered one.
+            // The supervisor registers the instance. If the child uses the client crate, tell it
+            // not to register again, and to serve TLS exactly when the registration says so.
             ("TRIMTAB_REGISTER", "false".to_owned()),
             ("TRIMTAB_SERVES_TLS", self.instance.serves_tls.to_string()),
             ("TRIMTAB_ENDPOINTS", global.endpoints.clone()),

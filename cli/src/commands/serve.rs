@@ -104,8 +104,8 @@ pub(crate) async fn run(
 
 /// Runs a replica until it stops.
 ///
-/// Returns `true` if it has abandoned a newly created cluster and must restart to rejoin an older
-/// one.
+/// Returns `true` if the replica must be restarted. That happens when it abandons a newly created
+/// cluster in order to rejoin an older cluster.
 async fn run_replica(
     config: Config,
     mut stop: Pin<&mut impl Future<Output = io::Result<()>>>,

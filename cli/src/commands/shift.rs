@@ -76,7 +76,7 @@ fn shares_to_weights(shares: &[GroupShare]) -> Result<BTreeMap<String, u32>, Cli
     if sum != u64::from(TOTAL_BASIS_POINTS) {
         let sum = Percent::from_basis_points(u32::try_from(sum).unwrap_or(u32::MAX));
         return Err(invalid(format!(
-            "the shares sum to {sum}; they must sum to 100%"
+            "the shares sum to {sum}, but must sum to 100%"
         )));
     }
     Ok(weights)

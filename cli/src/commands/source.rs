@@ -152,8 +152,9 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
         }
         Command::Remove(args) => {
             let options = args.change.options(args.force);
-            // `SOURCE/` usually comes from an unset shell variable and must not remove every
-            // namespace, so treat the whole string as a source name.
+            // An empty namespace, as in `SOURCE/`, usually comes from an unset shell variable. Keep
+            // the slash in the source name, so that the mistake can't remove all of the source's
+            // namespaces.
             let (source, namespace) = match args.source.split_once('/') {
                 Some((source, namespace)) if !namespace.is_empty() => (source, Some(namespace)),
                 _ => (args.source.as_str(), None),
@@ -197,7 +198,7 @@ fn render_sources(response: &ListSourcesResponse) -> String {
 
 fn source_table(sources: &[SourceStatus]) -> String {
     if sources.is_empty() {
-        return "no sources are connected or have instances\n".to_owned();
+        return "no sources found\n".to_owned();
     }
 
     let mut table = Table::new(&["SOURCE", "INSTANCES", "CURRENT AS OF", "ACTIVE", "STANDBY"]);

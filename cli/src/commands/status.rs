@@ -98,7 +98,7 @@ impl StatusReport {
         }
     }
 
-    /// Returns the number of alarms that fail `--check`, which excludes warnings.
+    /// Returns the number of alarms that make `--check` fail. Warnings don't count.
     fn alarms(&self) -> usize {
         let fails_check = |alarm: &&Alarm| alarm.severity() != Severity::Warning;
         match self {
@@ -127,8 +127,10 @@ fn callers_cell(confirmed: u32, callers: u32) -> Cell {
     Cell::styled(text, style)
 }
 
-/// Formats a request rate the same way as the console. Shows a dash rather than 0, since some
-/// callers don't report their traffic.
+/// Formats a request rate the same way as the console.
+///
+/// Shows a dash if no requests were reported. A 0 would be misleading, since some callers don't
+/// report their traffic.
 fn rate_cell(requests: u64, window: Option<Duration>) -> Cell {
     match window {
         Some(window) if requests > 0 && !window.is_zero() => {

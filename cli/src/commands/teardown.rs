@@ -25,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often to retry the teardown while the group is still in use.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Minimum time that must remain for a retry. Timing out mid-request would leave the teardown's
-/// outcome unknown.
+/// The teardown is only retried if at least this much of the command's timeout remains. Timing out
+/// mid-request would leave the outcome unknown.
 const REQUEST_MARGIN: Duration = Duration::from_millis(2_500);
 
 /// The registry's default for `--idle-for`.
@@ -169,7 +169,7 @@ async fn send_when_unused(
     }
 }
 
-/// Returns the longest that any of the service's third-party callers may take to ack a route.
+/// Returns how long the service's slowest third-party caller may take to ack a route change.
 async fn fetch_longest_ack_delay(context: &Context, service: &str) -> Duration {
     // The result only extends a timeout, so it's safe to default to zero on error.
     let status = context.admin.describe(service).await.unwrap_or_default();
@@ -182,10 +182,13 @@ async fn fetch_longest_ack_delay(context: &Context, service: &str) -> Duration {
     Duration::from_secs(seconds.unwrap_or_default().into())
 }
 
-/// Waits until `groups` are deleted, only idle Pods and Eureka instances remain, or the command
-/// times out.
+/// Waits until one of the following happens:
 ///
-/// `time_to_accept` is how long it took for the registry to accept the teardown.
+/// - All of `groups` have been deleted.
+/// - Only idle Pods and Eureka instances remain.
+/// - The command times out.
+///
+/// `time_to_accept` is how long the registry took to accept the teardown.
 async fn wait_for_retirement(
     args: &TeardownArgs,
     groups: &[String],
@@ -201,8 +204,8 @@ async fn wait_for_retirement(
 
     loop {
         match context.admin.describe(&args.service).await {
-            // A leaderless replica may not know about the group yet, which would make the group
-            // appear deleted. Ignore its response.
+            // Ignore responses from a leaderless replica. It may not know about the group yet, so
+            // the group would wrongly appear deleted.
             Ok(status) if status.possibly_stale => {}
             Ok(status) => {
                 // If a process manager restarts an instance after its group is removed, the group
@@ -284,7 +287,7 @@ impl Retirement {
     /// Formats the success message, with instructions for any instances that Trimtab can't stop.
     fn success_text(&self, group: &str, elapsed: &str) -> String {
         if self.remaining.is_empty() {
-            format!("{group} is gone after {elapsed}")
+            format!("{group} was removed after {elapsed}")
         } else if self.remaining.iter().any(is_eureka_instance) {
             format!(
                 "{group} stopped receiving new requests after {elapsed}. Its instances are still \
@@ -293,8 +296,8 @@ impl Retirement {
             )
         } else {
             format!(
-                "{group} receives no new requests and has {} in flight after {elapsed}. Its Pods \
-                 are still running. To delete them:{}",
+                "{group} is no longer receiving new requests and has {} in flight after \
+                 {elapsed}. Its Pods are still running. To delete them:{}",
                 format_count(self.in_flight),
                 delete_commands(&self.remaining)
             )
@@ -348,9 +351,9 @@ fn render_summary(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
         "is being torn down"
     };
     format!(
-        "{} of {} {state}{stopped}, revision {}\n",
-        outcome.groups.join(" + "),
+        "{} {} {state}{stopped}, revision {}\n",
         args.service,
+        outcome.groups.join(" + "),
         outcome.revision
     )
 }

@@ -78,8 +78,8 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
             ready: ready.unwrap_or_default(),
         };
         let summary = format!(
-            "{} of {}: {} ready",
-            readiness.group, readiness.service, readiness.ready
+            "{} {}: {} ready",
+            readiness.service, readiness.group, readiness.ready
         );
         if readiness.ready >= args.ready {
             output.clear_progress();

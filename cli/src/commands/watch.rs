@@ -59,7 +59,7 @@ fn format_event(event: &WatchEvent) -> String {
         } => format!("{STALE}\n"),
         WatchEvent::Staleness {
             possibly_stale: false,
-        } => "the replica has a leader again\n".to_owned(),
+        } => "the replica has reconnected to a leader\n".to_owned(),
     }
 }
 

@@ -173,8 +173,8 @@ pub(crate) async fn run(
 
 /// Checks that gRPC clients can use `servers`.
 ///
-/// Multiple addresses are an error with TLS, where no client supports them, and a warning
-/// otherwise.
+/// No gRPC client supports multiple xDS addresses over TLS, so that combination is an error.
+/// Without TLS, multiple addresses only produce a warning.
 fn check_grpc_servers(
     servers: &Servers,
     uses_tls: bool,

@@ -25,7 +25,8 @@ pub(crate) fn is_bake(rollout: &Rollout) -> bool {
     rollout.plan().is_bake
 }
 
-/// Returns whether this is a bake at its starting share, the only step at which it can pass.
+/// Returns whether `rollout` is a bake that is at the traffic share it started with. A bake can
+/// only pass at that share.
 pub(crate) fn is_at_starting_share(rollout: &Rollout) -> bool {
     let next_step = rollout.step.map(|step| step as usize + 1);
     is_bake(rollout) && next_step == Some(rollout.plan().steps_basis_points.len())
@@ -160,8 +161,8 @@ pub(crate) fn service(rollout: &Rollout) -> &str {
     first.map_or("", |target| &target.service)
 }
 
-/// Returns `SERVICE GROUP` arguments, so that a suggested command can't affect a later release's
-/// rollout.
+/// Returns the `SERVICE GROUP` arguments for a suggested command. Naming the group ensures that the
+/// command can't affect a later release's rollout.
 pub(crate) fn release(rollout: &Rollout) -> String {
     let first = rollout.targets.first();
     first.map_or_else(String::new, |target| {

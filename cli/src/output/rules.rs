@@ -50,7 +50,8 @@ pub(crate) fn change_table(change: &RouteChange, before: &Route) -> String {
     table.render()
 }
 
-/// Describes the removed and added rules, in that order, or returns `None` if nothing changed.
+/// Returns descriptions of the changed rules as `(removed, added)`, or `None` if the rules are
+/// unchanged.
 pub(crate) fn before_and_after(before: &Route, after: &Route) -> Option<(String, String)> {
     if before.rules == after.rules {
         return None;

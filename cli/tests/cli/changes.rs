@@ -213,7 +213,7 @@ fn wait_returns_once_enough_instances_are_ready() {
 
     let mut waits = registry.start_command(&["wait", "catalog", "v42", "--ready", "2"]);
     let _second = registry.register("catalog", "v42", "b2", "127.0.0.1:9003");
-    assert_eq!(waits.line(), "v42 of catalog: 2 ready");
+    assert_eq!(waits.line(), "catalog v42: 2 ready");
     assert_eq!(waits.wait().code(), Some(0));
 }
 
@@ -392,7 +392,7 @@ fn concurrent_rollbacks_revert_all_steps_exactly_once() {
     }
 
     let back = run_command(&["rollback", "catalog", "v42"]);
-    let output = "traffic for catalog now goes to v41 100%";
+    let output = "routed catalog traffic to v41 100%";
     assert!(back.stderr.contains(output), "{}", back.stderr);
     let rejected = registry.run(&["rollback", "catalog", "v41", "--output=json"]);
     rejected.assert_error(1, "rejected");

@@ -28,7 +28,7 @@ fn shares_not_summing_to_100_percent_are_rejected_locally() {
     assert_eq!(done.code, Some(2));
     assert_eq!(
         done.stderr,
-        "error: the shares sum to 95%; they must sum to 100%\n"
+        "error: the shares sum to 95%, but must sum to 100%\n"
     );
     assert_eq!(done.stdout, "");
 }

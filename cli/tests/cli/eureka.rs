@@ -58,11 +58,11 @@ fn eureka_caller_is_tracked_only_for_listed_services() {
     let warned = registry
         .run(&["policy", "catalog", "--balancing", "consistent-hash"])
         .stderr;
-    assert!(warned.contains("not honored by Eureka"), "{warned}");
+    assert!(warned.contains("not supported by Eureka"), "{warned}");
 
     registry.json(&["switch", "catalog", "v2"]);
     let teardown = || registry.run(&["teardown", "catalog", "v1"]);
-    assert!(teardown().stderr.contains("haven't acked"));
+    assert!(teardown().stderr.contains("haven't acknowledged"));
     let done = wait_until("the ack", || {
         caller.poll(&address).unwrap();
         Some(teardown()).filter(|done| done.code == Some(0))

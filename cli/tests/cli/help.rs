@@ -41,7 +41,7 @@ If the command fails, the error is the last line on stderr, so `tail -n 1 | jq -
 extracts its reason:
 
 ```text
-{"progress":"still waiting: v42 of catalog: 1 ready, waiting for 2"}
+{"progress":"still waiting: catalog v42: 1 ready, waiting for 2"}
 {"error":{"reason":"not_ready","message":"...","hints":["..."]}}
 ```
 

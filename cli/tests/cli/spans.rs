@@ -103,10 +103,10 @@ fn follows_a_rollout_to_its_proposal() {
         "rollout start catalog v2 --steps 10%,50% --step-time 1s --bake 1s --if-no-data continue",
     );
 
-    let moved = replica.event("rollout moved", |_| true);
+    let moved = replica.event("rollout transition committed", |_| true);
     let id = &moved["fields"]["rollout"];
     assert_eq!(&span(&moved, "rollout").unwrap()["id"], id);
-    replica.follow(&moved, "rollout", "rollout move decided");
+    replica.follow(&moved, "rollout", "rollout transition selected");
 
     let completed = replica.follow(&moved, "rollout", "proposal completed");
     let index = &completed["fields"]["index"];

@@ -29,7 +29,7 @@ const PAGES_MAX: usize = 200;
 ///
 /// Each request goes to one replica and fails over to the others until it times out. Retries reuse
 /// the request ID, so a change is applied at most once. Reads prefer replicas that have a leader.
-/// If none is found, the response has `possibly_stale` set.
+/// If no such replica is found, the response has `possibly_stale` set.
 ///
 /// # Errors
 /// These errors guarantee that nothing changed:
@@ -78,10 +78,9 @@ impl AdminClient {
         }
     }
 
-    /// Sets the actor and reason recorded for membership changes and revocations.
-    ///
-    /// The actor is limited to 128 bytes and the reason to 512. Other changes take both from their
-    /// [`ChangeOptions`].
+    /// Sets the actor and reason recorded for membership changes and revocations. For all other
+    /// changes, set the actor and reason in [`ChangeOptions`].
+    /// The actor is limited to 128 bytes and the reason to 512.
     #[must_use]
     pub fn with_author(mut self, actor: &str, reason: &str) -> Self {
         self.author = (actor.to_owned(), reason.to_owned());
@@ -114,9 +113,9 @@ impl AdminClient {
     }
 
     /// Sets a timeout that starts now and is shared by all requests.
-    ///
-    /// Requests made after it expires fail with [`Error::DeadlineExceeded`]. It doesn't interrupt
-    /// [`acks`](Self::acks), a [`watch`](Self::watch) or a snapshot download in progress.
+    /// Once the timeout expires, new requests fail with [`Error::DeadlineExceeded`]. The timeout
+    /// doesn't interrupt [`acks`](Self::acks), a [`watch`](Self::watch) or a snapshot download in
+    /// progress.
     #[must_use]
     pub fn with_total_timeout(mut self, total: Duration) -> Self {
         self.timeout = Some(total);
@@ -466,8 +465,9 @@ impl AdminClient {
 
     /// Downloads a snapshot of the registry's entire state.
     ///
-    /// Uses the first replica that can confirm with a quorum that it's up to date, or with
-    /// `allow_stale`, the first that responds. The file records whether a quorum confirmed it.
+    /// The snapshot comes from the first replica that a quorum confirms is up to date. With
+    /// `allow_stale`, it comes from the first replica that responds. The file records whether a
+    /// quorum confirmed the snapshot.
     ///
     /// # Errors
     /// Returns [`Error::Unavailable`] if no replica responds, or if there is no quorum and

@@ -14,10 +14,10 @@ use trimtab_client::registry::{ReplicaChannel, Retry};
 
 impl AdminClient {
     /// Sends a change, retrying until a replica responds or the timeout expires.
-    ///
-    /// All attempts share a request ID, so the change is applied at most once. They also carry the
-    /// revision at which the first attempt started. If a stalled replica delivers an old attempt
-    /// late, the registry uses that revision to detect that another request has superseded it.
+    /// All attempts share a request ID, so the change is applied at most once. Each attempt also
+    /// carries the registry's revision from before the first attempt. If a stalled replica delivers
+    /// an attempt late, the registry uses that revision to detect whether a newer request has
+    /// superseded the change.
     pub(crate) async fn change<T, F, Fut>(
         &self,
         request: &'static str,

@@ -92,7 +92,7 @@ impl ServiceShift {
         }
     }
 
-    /// Checks that this shift won't erase settings that a newer release added to `current`.
+    /// Checks that this shift won't erase settings in `current` from a newer Trimtab version.
     ///
     /// Call it before writing back an edited policy or rule list, and set `expected_route_revision`
     /// so that the route can't change in between.
@@ -168,8 +168,8 @@ pub struct Teardown {
     pub service: String,
     /// The group to remove.
     pub group: String,
-    /// Remove the releases that `group` replaced rather than `group` itself. Requires `group` to be
-    /// receiving 100% of traffic.
+    /// If set, `group` is kept, and the releases that it replaced are torn down instead. `group`
+    /// must be receiving 100% of traffic.
     pub predecessors: bool,
     /// How long the group must have been idle. Defaults to 30 seconds, or 0 if `end_streams_after`
     /// is set.
@@ -177,7 +177,7 @@ pub struct Teardown {
     /// How long to wait for in-flight requests before asking the instances to shut down anyway. If
     /// unset, the teardown is rejected while requests are in flight.
     pub end_streams_after: Option<Duration>,
-    /// Proceed even if the release that replaced the group has a traffic alarm.
+    /// Proceed even if the group's replacement has a traffic alarm.
     pub ignore_alarms: bool,
     /// Reject the teardown unless the route is at this revision.
     pub expected_route_revision: Option<u64>,

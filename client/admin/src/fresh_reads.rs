@@ -10,8 +10,8 @@ use trimtab_proto::v1 as wire;
 
 use crate::AdminClient;
 
-/// How long to try other replicas after a stale response. If the cluster has lost its quorum, every
-/// response will be stale, so this is short to avoid keeping the user waiting.
+/// How long to try other replicas after a stale response. Without a quorum, every replica's
+/// response is stale, so a longer search would only keep the user waiting.
 const FRESH_READ_TIMEOUT: Duration = Duration::from_secs(2);
 const STALE_RETRIES_MAX: usize = 4;
 

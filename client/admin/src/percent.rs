@@ -51,8 +51,8 @@ impl FromStr for Percent {
     /// Parses a number from 0 to 100 with at most two decimal places, such as `12.5` or `12.5%`.
     ///
     /// # Errors
-    /// Fails on any other input. Numbers between 0 and 1 require a `%`, because they could
-    /// otherwise be fractions.
+    /// Fails on any other input. Numbers between 0 and 1 require a `%`, because a bare `0.5`
+    /// could mean either 0.5% or 50%.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match parse_basis_points(text) {
             Some(basis_points @ 1..100) if !text.ends_with('%') => {

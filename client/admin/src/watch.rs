@@ -18,8 +18,8 @@ use crate::stubs::discovery;
 use trimtab_client::Error;
 use trimtab_client::registry::{ConnectionId, Replicas, Retry};
 
-/// Send queue capacity. Besides `Hello` and up to two `Subscribe` requests, the queue holds a
-/// link's acks, which can come in bursts.
+/// Send queue capacity. The queue holds `Hello` and up to two `Subscribe` requests. If the watch is
+/// a link, the queue also holds acks, which can come in bursts.
 const REQUESTS_QUEUED_MAX: usize = 256;
 
 /// How long to wait on a leaderless replica before trying the others again.
@@ -57,7 +57,7 @@ pub struct ServiceWatch {
     hello: wire::Hello,
     /// The state that `next` last returned.
     known: KnownState,
-    /// The last revision that a link acknowledged, or 0 if none.
+    /// The last revision acknowledged with `confirm`, or 0 if none.
     acked_revision: u64,
     /// The cluster that `known` came from, or 0 before the first connection.
     cluster_id: u64,
@@ -189,8 +189,8 @@ impl ServiceWatch {
                     self.cluster.fail_over(stream.connection);
                     drop(stream);
 
-                    // The replica index is only used when searching for a specific cluster, which
-                    // this watch never does.
+                    // Pass 0 as the replica index. `Reconnect` only uses the index to search for a
+                    // specific cluster, and this watch accepts any cluster.
                     let at = (0, Instant::now());
                     let was_established = true;
                     let delay = self.reconnect.on_disconnect(
@@ -259,8 +259,8 @@ impl ServiceWatch {
             Some(ResponseKind::Welcome(welcome)) => {
                 let previous_cluster_id =
                     std::mem::replace(&mut self.cluster_id, welcome.cluster_id);
-                // Revisions aren't comparable across clusters, so reset and resubscribe to get a
-                // full view.
+                // If the cluster ID has changed, our revision can't be compared with the new
+                // cluster's. Reset and resubscribe to get a full view.
                 if previous_cluster_id != 0 && previous_cluster_id != welcome.cluster_id {
                     self.known = KnownState::default();
                     self.acked_revision = 0;
@@ -351,7 +351,8 @@ impl OpenStream {
             return Ok(Ok(response));
         }
 
-        // If this replica just lost its leader, another replica may still have one.
+        // This replica has no leader. If it had a leader earlier, fail over, because other replicas
+        // may be unaffected.
         if self.had_leader {
             return Ok(Err(DisconnectReason::LostLeader));
         }

@@ -14,8 +14,8 @@ pub struct CallerInfo {
     /// A globally unique caller ID of 1 to 253 characters from `[A-Za-z0-9._-]`. Also seeds subset
     /// selection.
     pub id: Arc<str>,
-    /// A random value that the registry never reveals, which prevents other processes from sending
-    /// acks on this caller's behalf.
+    /// A random value that prevents other processes from sending acks on this caller's behalf. The
+    /// registry never reveals it.
     pub secret: u64,
     /// A human-readable name of at most 128 bytes.
     pub name: String,

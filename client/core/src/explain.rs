@@ -67,8 +67,8 @@ pub enum Note {
     Panic,
     /// No ready instance is connected, so traffic goes to suspect instances.
     SuspectsOnly,
-    /// The group is absorbing an unreachable group's traffic, which puts its share more than one
-    /// basis point above its weight.
+    /// The group is absorbing an unreachable group's traffic. Reported when `share` exceeds
+    /// `weight` by more than one basis point.
     Failover,
 }
 
@@ -161,8 +161,8 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
         let groups = source.view.groups.iter().map(|group| {
             let position = self.position(&group.name);
             let by_weight = position.map(|position| self.localities(position));
-            // A group that only receives traffic through rules has its own picker, where it's at
-            // index 0.
+            // A group that only receives traffic through rules isn't in the main picker. Use the
+            // rule's picker, whose only group is at index 0.
             let by_rule = || Some(self.rule_picker(&group.name)?.localities(0));
             let localities = by_weight.or_else(by_rule);
             let gets_requests = localities.is_some();

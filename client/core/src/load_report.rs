@@ -40,10 +40,9 @@ pub struct Loads {
 /// Keyed by group name and whether the requests were routed by a rule.
 type Groups = BTreeMap<(Arc<str>, bool), Arc<GroupLoad>>;
 
-/// A guard for a request that is waiting for an instance.
-///
-/// Dropping the guard without calling [`WaitingRequest::disarm`] counts the request as an error,
-/// unless it was already sent to another instance.
+/// A guard held while a request waits for an instance.
+/// If the guard is dropped without [`WaitingRequest::disarm`], the request counts as an error.
+/// Requests that were already sent to another instance are exempt.
 #[derive(Debug)]
 pub struct WaitingRequest<'a> {
     loads: Option<&'a Loads>,
@@ -152,8 +151,8 @@ impl Loads {
     /// Groups that no longer have endpoints are removed after their final report.
     pub(crate) fn report(&self, now: Instant, includes_idle: bool) -> Vec<GroupReport> {
         let mut groups = self.groups();
-        // If this map holds the only reference, no endpoint can add to the counters, so drop them
-        // once they've been reported.
+        // Drop a group's counters once they've been reported and no endpoint can update them, which
+        // is when this map holds the only reference.
         groups.retain(|_, load| Arc::strong_count(load) > 1 || load.has_changed());
 
         let baselines: Vec<_> = groups.values().filter_map(|load| load.baseline()).collect();
@@ -164,8 +163,8 @@ impl Loads {
             load.record_hung_requests(baseline, now);
             if includes_idle || load.has_changed() {
                 let mut report = load.take_report(group, *by_rule, now);
-                // Read this after `take_report` clears `has_changed`, so that a concurrent change
-                // triggers another report.
+                // Read the in-flight count after `take_report` has cleared `has_changed`. If the
+                // count changes concurrently, the flag is set again and triggers another report.
                 report.in_flight = in_flight(&groups, group);
                 reports.push(report);
             }

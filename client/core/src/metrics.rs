@@ -1,7 +1,6 @@
 //! Request and endpoint metrics. See `trimtab_client::guide` for the full list.
-//!
-//! Handles used on the request path are created once, so they don't report to a recorder that is
-//! installed later.
+//! The request path creates its metric handles once and reuses them. A recorder installed afterward
+//! doesn't receive those metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

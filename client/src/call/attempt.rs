@@ -65,8 +65,8 @@ impl Attempts {
             outcome = Empty,
         );
 
-        // Most requests need one attempt, but `push` would allocate space for four, which is too
-        // large for malloc's fast path.
+        // Most requests need only one attempt. `push` alone would allocate space for four, and an
+        // allocation that large misses malloc's fast path.
         self.0.reserve_exact(1);
         self.0.push(Attempt {
             in_flight,

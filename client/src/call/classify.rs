@@ -66,7 +66,8 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     rest.is_some_and(|rest| !rest.starts_with(b"-web"))
 }
 
-/// Returns a response's status, plus its outcome if the headers alone determine it.
+/// Returns a response's status and outcome. The outcome is `None` if the headers aren't enough to
+/// determine it.
 pub(crate) fn response_head(
     code: StatusCode,
     headers: &HeaderMap,

@@ -81,8 +81,8 @@ impl CallDeadline {
         })
     }
 
-    /// Returns `true` if the deadline has passed, or is so close that the instance may think it
-    /// has.
+    /// Returns `true` if the deadline has passed, or is so close that the instance's timer may
+    /// already have fired.
     pub(crate) fn has_expired(&self) -> bool {
         self.expires_at.saturating_duration_since(Instant::now()) <= TIMER_TOLERANCE
     }

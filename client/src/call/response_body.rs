@@ -47,8 +47,8 @@ impl ResponseBody {
         mut in_flight: InFlight,
         deadline: Option<CallDeadline>,
     ) -> Self {
-        // HTTP callers often check the status and drop the body, which should count as a success
-        // rather than a cancellation.
+        // HTTP callers often check the status and drop the body unread. Default the outcome to
+        // success, so that dropping the body doesn't count as a cancellation.
         let is_grpc = is_grpc(&head.headers);
         if !is_grpc {
             in_flight.set_outcome(Outcome::Success);
@@ -82,7 +82,7 @@ impl ResponseBody {
         let channel = Arc::clone(&self.channel);
         self.channel.runtime().spawn(async move {
             closed.await;
-            // Record the request before dropping the channel triggers the final load report.
+            // Dropping the channel can trigger the final load report, so record the request first.
             drop(in_flight);
             drop(channel);
         });
@@ -143,8 +143,8 @@ impl ResponseBody {
         })
     }
 
-    /// Returns `true` if the deadline has expired, whether we're waiting for data or the
-    /// application is reading it too slowly.
+    /// Returns `true` if the deadline has expired. The deadline applies both while waiting for the
+    /// instance and while the application is slowly reading the body.
     fn is_past_deadline(
         &mut self,
         polled: &Poll<Option<PolledFrame>>,
@@ -210,8 +210,8 @@ impl Body for ResponseBody {
             let error = match polled {
                 // The instance didn't finish the response in time.
                 Poll::Pending => this.end_with_timeout(requests::Status::TIMEOUT, Outcome::Failure),
-                // Data is available, so the application may be the slow side. Don't blame the
-                // instance.
+                // The deadline expired while data was available, so the application may have been
+                // reading too slowly. Don't blame the instance.
                 Poll::Ready(_) => {
                     this.end_with_timeout(requests::Status::STREAM_CLOSED, Outcome::Success)
                 }

@@ -1,8 +1,8 @@
 //! Manages an endpoint's HTTP/2 connections and their stream capacity.
-//!
 //! Servers limit concurrent streams per connection, typically to 100 or 200, and hyper queues any
-//! excess. Long-lived streams could therefore block every other request. To avoid that, the picker
-//! skips an endpoint whose connections are full while another connection is opened, up to a limit.
+//! excess. Long-lived streams could therefore block all other requests. To avoid that, an endpoint
+//! whose connections are full opens another connection, up to a limit. The picker skips the
+//! endpoint in the meantime.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -26,8 +26,9 @@ use crate::endpoint::open_connections::{ConnectionGuard, is_at_soft_limit};
 /// Maximum active connections per endpoint.
 const CONNECTIONS_MAX: usize = 8;
 
-/// Maximum retired connections per endpoint while the process is at its connection limit. Servers
-/// that enforce a maximum connection age rarely leave more than this.
+/// How many retired connections an endpoint may keep while the process is at its connection limit.
+/// A retired connection only finishes its in-flight requests. Even when a server enforces a maximum
+/// connection age, there are rarely more than this many.
 const RETIRED_MAX: usize = 2;
 
 /// Idle timeout for every connection except the first.
@@ -64,8 +65,8 @@ struct State {
 #[derive(Debug)]
 struct Connection {
     id: u64,
-    /// `None` once the connection is retired, after which it accepts no new requests and closes
-    /// when the last one completes.
+    /// `None` once the connection is retired. A retired connection accepts no new requests, and
+    /// closes when its last request completes.
     sender: Option<SendRequest<Body>>,
     executor: ConnectionExecutor,
     /// Number of in-flight requests.
@@ -78,7 +79,8 @@ struct Connection {
 
 /// Whether the endpoint needs another connection, and why.
 enum Demand {
-    /// There is a free stream, or another connection would not help or is not allowed.
+    /// No new connection is needed: a stream is free, another connection wouldn't help, or a
+    /// connection limit has been reached.
     Nothing,
     /// All streams are in use, and an additional connection is allowed.
     Streams,
@@ -204,10 +206,9 @@ impl ConnectionSet {
         })
     }
 
-    /// Returns `true` if a request has been sent since the previous call.
-    ///
-    /// This counts requests rather than responses, because during a burst, GOAWAY can arrive before
-    /// any response.
+    /// Returns `true` if a request has been sent since this method was last called.
+    /// This tracks requests rather than responses. During a burst, a healthy server can send GOAWAY
+    /// before its first response.
     pub(crate) fn take_was_used(&self) -> bool {
         std::mem::take(&mut self.state().was_used)
     }
@@ -353,8 +354,8 @@ impl State {
     }
 
     fn demand(&self) -> Demand {
-        // A limit of 0 doesn't count as full, since the server wouldn't allow streams on a new
-        // connection either.
+        // Don't treat a connection with a stream limit of 0 as full. Opening another connection
+        // wouldn't help, since the server would give it the same limit.
         let is_full =
             |connection: &Connection| connection.stream_limit > 0 && connection.free_streams() == 0;
         match self.active_connections().count() {

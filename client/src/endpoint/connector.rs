@@ -20,7 +20,8 @@ use crate::tls::ClientStream;
 
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
-/// The head start that each of a host's addresses gets over the next (RFC 8305, section 5).
+/// When a host has several addresses, how long to wait on one address before also trying the next
+/// (RFC 8305, section 5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// The idle time before the first TCP keepalive probe, and the interval between probes.
@@ -83,8 +84,8 @@ impl Connector {
         let limit = self.timeout.get();
         let timed_out = async {
             sleep_in_steps(ConnectTimeout::INITIAL).await;
-            // A slow attempt continues without its permit, so that dead endpoints can't delay
-            // connections to live ones.
+            // Once an attempt is slow, release its permit and let the attempt continue. Otherwise,
+            // dead endpoints could hold all the permits and delay connections to live endpoints.
             drop(permit);
             sleep(limit - ConnectTimeout::INITIAL).await;
         };
@@ -129,7 +130,7 @@ impl Connector {
             .await?)
     }
 
-    /// Like [`Self::connect_stream`], but also waits briefly for the server to reject our
+    /// Like [`Self::connect_stream`], but also waits briefly to see whether the server rejects our
     /// certificate.
     pub(super) async fn connect_verified_stream(&self) -> Result<ClientStream, ConnectError> {
         let mut stream = self.connect_stream().await?;
@@ -146,10 +147,9 @@ impl Connector {
         Ok(http2::open(stream, keepalive, received_data).await?)
     }
 
-    /// Probes with a new HTTP/2 connection, returning `true` if the server sends nothing on it.
-    ///
-    /// A refused or reset connection doesn't count, because a server that's shutting down may still
-    /// complete its in-flight requests.
+    /// Opens a new HTTP/2 connection as a probe. Returns `true` if the server stays silent.
+    /// Returns `false` if the connection is refused or reset, because a server that's shutting down
+    /// may still complete its in-flight requests.
     pub(super) async fn is_unresponsive(&self) -> bool {
         let _permit = self.context.connect_permits.acquire().await;
         let received_data = Arc::default();
@@ -160,8 +160,8 @@ impl Connector {
     }
 }
 
-/// Sleeps for `duration`, split into several shorter sleeps. A pause of this process only uses up
-/// one step, which leaves time to read any data that arrived during the pause.
+/// Sleeps for `duration`, in several short steps. If this process is paused, only the current step
+/// expires. The remaining steps leave time to read any data that arrived during the pause.
 async fn sleep_in_steps(duration: Duration) {
     const STEPS: u32 = 8;
     for _ in 0..STEPS {

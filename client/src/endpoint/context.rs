@@ -14,8 +14,8 @@ use crate::tls::InstanceTls;
 /// The maximum number of concurrent connection attempts.
 const CONCURRENT_CONNECTS_MAX: usize = 256;
 
-/// The maximum number of concurrent DNS lookups. Each occupies a thread in Tokio's blocking pool,
-/// which connections to the registry need too.
+/// The maximum number of concurrent DNS lookups. Each lookup occupies a thread in Tokio's blocking
+/// pool, and some threads must stay free for connecting to the registry.
 const LOOKUPS_MAX: usize = 32;
 
 /// How requests reach an endpoint.
@@ -26,8 +26,8 @@ pub(crate) enum Protocol {
         /// The ping interval, if pings are enabled.
         keepalive: Option<Duration>,
     },
-    /// Connections are opened on demand. An endpoint counts as connected from a successful probe
-    /// until a request fails to connect.
+    /// Connections are opened on demand. An endpoint counts as connected once a probe succeeds, and
+    /// stays that way until a request fails to connect.
     Http1 { tcp_user_timeout: Option<Duration> },
     /// The application has its own connections, and this crate only probes the endpoint.
     Tcp,

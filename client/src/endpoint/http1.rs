@@ -25,11 +25,12 @@ use crate::endpoint::failure::Failure;
 use crate::endpoint::open_connections::{ConnectionGuard, is_at_hard_limit, is_at_soft_limit};
 use crate::tls::ClientStream;
 
-/// How long idle connections are kept. Many servers and proxies close them after a minute, so
-/// closing ours sooner avoids racing with them.
+/// How long idle connections are kept. Many servers and proxies have a one-minute idle timeout.
+/// Staying below that avoids sending a request just as the server closes the connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// The number of connections that each endpoint may have even when this process is at its limit.
+/// The number of connections that each endpoint may have even when the process has reached its
+/// overall connection limit.
 const CONNECTIONS_RESERVED: usize = 8;
 
 /// The maximum number of concurrent connection attempts. A larger burst could overflow the server's
@@ -141,7 +142,7 @@ impl Pool {
         guard: ConnectionGuard,
     ) -> Result<Connection, CloseReason> {
         // An upgraded socket outlives its connection task, so the socket itself must own the drop
-        // guards. The closure exists only to hold them.
+        // guards. The `InspectReader` closure exists only to attach the guards to the socket.
         let closed = CancellationToken::new();
         let guards = (closed.clone().drop_guard(), guard);
         let socket = InspectReader::new(stream, move |_| {
@@ -167,8 +168,8 @@ impl Pool {
         let mut response = match connection.sender.try_send_request(request).await {
             Ok(response) => response,
             Err(error) => {
-                // A NAT timeout or server restart may have silently killed the other idle
-                // connections too. Discard them so that the retry doesn't use one.
+                // If a NAT timeout or server restart killed this connection, the idle connections
+                // may be dead too. Discard them so that the retry gets a new connection.
                 self.state.lock().idle.clear();
                 return Err(Failure::from_hyper(error, Version::HTTP_11));
             }

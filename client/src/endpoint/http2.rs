@@ -77,7 +77,7 @@ pub(crate) async fn open(
     }
 }
 
-// === impl Spawner ===
+// === impl ConnectionExecutor ===
 
 impl ConnectionExecutor {
     /// Closes the connection immediately, failing its in-flight requests.
@@ -93,8 +93,8 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     fn execute(&self, task: F) {
-        // hyper's future is large enough to drive a whole connection, even when it only handles one
-        // request. Box it so that `spawn` doesn't copy it several times.
+        // hyper uses the same large future type for a single request as for a whole connection. Box
+        // the future so that `spawn` doesn't copy it several times.
         let task = tokio::spawn(Box::pin(task));
         self.io_task.get_or_init(|| task.abort_handle());
     }

@@ -64,12 +64,12 @@ impl DrainingEndpoints {
         Self { max, evict_txs }
     }
 
-    /// Adds an endpoint. The receiver resolves if the endpoint is evicted and must abort its
-    /// requests.
+    /// Starts tracking a draining endpoint. The returned receiver resolves if the endpoint is
+    /// evicted, and the endpoint must then abort its requests.
     pub(crate) fn add(&self) -> oneshot::Receiver<()> {
         let mut evict_txs = self.evict_txs.lock();
-        // Amortize the scan by only pruning finished endpoints at the limit, or when the queue
-        // would otherwise reallocate.
+        // Pruning finished endpoints scans the whole queue. To amortize that cost, only prune when
+        // the queue has reached `max` or is about to reallocate.
         if evict_txs.len() >= self.max.min(evict_txs.capacity()) {
             evict_txs.retain(|evict_tx| !evict_tx.is_closed());
         }

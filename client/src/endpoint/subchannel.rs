@@ -58,7 +58,8 @@ pub(crate) struct Subchannel {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NextAttempt {
     AfterBackoff,
-    /// The instance has just become ready, possibly after the current attempt started.
+    /// Skip the backoff. The instance has just become ready, so the current attempt may have
+    /// started too early.
     Immediately,
 }
 
@@ -130,8 +131,8 @@ impl Subchannel {
         self.context.outlier_check.notify_one();
     }
 
-    /// Takes the endpoint out of rotation until a probe succeeds. HTTP/2 doesn't need this, because
-    /// its standing connections notice when the endpoint is lost.
+    /// Takes the endpoint out of rotation until a probe succeeds. HTTP/2 endpoints don't need this,
+    /// because they keep a connection open and detect when it breaks.
     pub(crate) fn report_unreachable(&self) {
         let _guard = self.next_attempt.lock();
         if self.stats.is_connected() {
@@ -171,7 +172,8 @@ impl Subchannel {
         response
     }
 
-    /// Opens a connection, unless one becomes idle before it's this request's turn to connect.
+    /// Waits for a connect permit, then opens a connection. If an existing connection becomes idle
+    /// first, returns that connection instead.
     async fn wait_for_http1(self: &Arc<Self>) -> Result<http1::Connection, ConnectError> {
         let _turn = tokio::select! {
             biased;
@@ -197,8 +199,9 @@ impl Subchannel {
             .with_limits(self.connector.connect_stream())
             .await;
 
-        // A busy server with a short accept queue drops some connections while it keeps serving, so
-        // only report it as unreachable if it has also stopped responding.
+        // A busy server with a short accept queue drops some new connections while still serving
+        // requests. Only report the endpoint as unreachable if no response arrived during this
+        // attempt.
         if stream.is_err() && !self.http1.has_responded_since(started) {
             self.report_unreachable();
         }

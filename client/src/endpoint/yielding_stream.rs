@@ -7,16 +7,15 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Bytes to read before yielding.
-///
-/// HTTP/2 flow control doesn't cover 1xx responses, which take up 60 times their wire size until
-/// the request's task discards them. Without yielding, an instance could consume 120 MB of its
-/// caller's memory per connection.
+/// HTTP/2 flow control doesn't limit 1xx responses, and each one occupies 60 times its wire size in
+/// memory. Yielding lets the request's task run and discard them. Otherwise, an instance could
+/// consume 120 MB of its caller's memory per connection.
 const READ_BYTES_PER_TURN: usize = 32 << 10;
 
 pub(crate) struct YieldingStream<S> {
     stream: S,
     /// Whether we've yielded since the last write. hyper sends a request's headers and body from
-    /// different tasks, and yielding lets them coalesce into one write.
+    /// different tasks. Yielding lets both tasks run, so the request goes out in one write.
     has_yielded: bool,
     /// Bytes read since the last yield.
     read_bytes: usize,

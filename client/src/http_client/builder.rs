@@ -68,9 +68,9 @@ impl HttpBuilder {
 
     /// Sets how long data sent over HTTP/1.1 may go unacknowledged before Linux closes the
     /// connection. Defaults to 30 seconds, as in reqwest.
-    ///
-    /// This detects a dead host, but it also fails a large upload that the server hasn't started
-    /// reading. Raise it, or pass `None`, if uploads can be queued for longer.
+    /// The timeout detects dead hosts, but also expires if a server is slow to start reading a
+    /// large upload. If your servers can queue uploads for longer, raise the timeout or pass
+    /// `None`.
     pub fn tcp_user_timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
         self.settings.tcp_user_timeout = timeout.into();
         self

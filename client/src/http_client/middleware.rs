@@ -1,7 +1,6 @@
 //! The `reqwest-middleware` adapter.
-//!
-//! reqwest's connections can't be replaced, so for Trimtab services it only builds requests and
-//! decodes responses, and this crate does the sending.
+//! reqwest can't use this crate's connections, so this crate sends requests to Trimtab services
+//! itself. reqwest only builds those requests and decodes their responses.
 
 use std::future::ready;
 use std::io;
@@ -45,8 +44,8 @@ use crate::http_client::service::{HttpService, Settings, service_from_host};
 ///
 /// **The `reqwest::Client`'s settings don't apply to Trimtab services.** That includes its
 /// timeouts, default headers, redirect policy, proxy, cookie store and decompression. Set timeouts
-/// and default headers on the [`HttpBuilder`](crate::http_client::HttpBuilder), whose settings in
-/// turn don't apply to other hosts. A request's own timeout and headers apply to both.
+/// and default headers on the [`HttpBuilder`](crate::http_client::HttpBuilder), which only affects
+/// Trimtab services. A request's own timeout and headers apply whatever the host.
 ///
 /// # Errors
 ///
@@ -105,7 +104,7 @@ impl HttpMiddleware {
         let version = request.version();
         if version != Version::default() && version != service.version() {
             return Err(Error::invalid(format!(
-                "the request asks for {version:?}, but this client uses {:?}; see \
+                "the request specifies {version:?}, but this client uses {:?}; see \
                  HttpBuilder::http2_prior_knowledge",
                 service.version()
             )));

@@ -12,9 +12,9 @@ use crate::error::Error;
 const REDIRECTS_MAX: usize = 10;
 
 /// A redirect policy that stays within one service.
-///
-/// A redirect to another host is an error. Following it could leak credentials, and returning it
-/// would pass `error_for_status` even though the request was never processed.
+/// A redirect to another host is an error, because following it could leak credentials. Returning
+/// the 3xx response would be misleading too: `error_for_status` would report success for a request
+/// that was never processed.
 #[derive(Clone)]
 pub(super) struct SameServicePolicy {
     is_enabled: bool,
@@ -55,7 +55,7 @@ impl Policy<Body, Error> for SameServicePolicy {
         self.followed += 1;
         if self.followed > REDIRECTS_MAX {
             return Err(Error::invalid(format!(
-                "the request was redirected more than {REDIRECTS_MAX} times, last to {}",
+                "the request was redirected more than {REDIRECTS_MAX} times, most recently to {}",
                 attempt.location().path()
             )));
         }
@@ -74,8 +74,8 @@ impl Policy<Body, Error> for SameServicePolicy {
     }
 }
 
-/// Replaces the origin that an instance put into a redirect with the service's. The next request is
-/// balanced again, with the port and TLS settings of whichever instance is picked.
+/// Combines a redirect's path and query with the service's origin. The redirected request is then
+/// load balanced like any other, using the port and TLS settings of whichever instance is picked.
 pub(super) fn to_service_uri(service: &Uri, location: &Uri) -> Uri {
     let mut parts = service.clone().into_parts();
     parts.path_and_query = location.path_and_query().cloned();

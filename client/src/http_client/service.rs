@@ -142,8 +142,9 @@ impl HttpService {
             request.headers_mut(),
         );
 
-        // Set `Content-Length` now, because checking whether the body is replayable loses its size
-        // hint. hyper would then use chunked encoding, which some servers reject.
+        // Set `Content-Length` while the body still has its size hint. The hint is lost when we
+        // later check whether the body can be replayed. With no length, hyper would use chunked
+        // encoding, which some servers reject.
         if let Some(length @ 1..) = request.body().size_hint().exact() {
             request
                 .headers_mut()

@@ -36,12 +36,13 @@ struct AbortState {
 }
 
 /// The caller at the other end of a connection.
-///
-/// With tonic, each request has it in its extensions, and `Request::remote_addr` returns `None`.
-/// With axum, serve `app.into_make_service_with_connect_info::<Caller>()`, and extract a
-/// `ConnectInfo<Caller>`. axum only supports one such type, so handlers that extract
-/// `ConnectInfo<SocketAddr>` would then return 500. To keep those working, stay with `SocketAddr`
-/// and serve `incoming.tap_io(|_| {})`.
+/// With tonic, read the `Caller` from the request's extensions. `Request::remote_addr` returns
+/// `None`.
+/// With axum, serve
+/// `app.into_make_service_with_connect_info::<Caller>()`, and extract a `ConnectInfo<Caller>`. axum
+/// only supports one connect info type, so handlers that extract `ConnectInfo<SocketAddr>` would
+/// then return 500. If you have such handlers, keep `SocketAddr` as the type and serve
+/// `incoming.tap_io(|_| {})`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
     pub(super) address: SocketAddr,

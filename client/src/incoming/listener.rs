@@ -31,13 +31,13 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Additional connections wait in the kernel's accept queue.
 const HANDSHAKES_MAX: usize = 256;
 
-/// At the limit, a handshake this old is evicted. Anyone can start a handshake, so stalled ones
-/// mustn't lock other callers out.
+/// When the limit on concurrent handshakes is reached, a handshake this old is evicted. Otherwise,
+/// anyone could lock callers out by starting handshakes and never finishing them.
 const EVICT_AFTER: Duration = Duration::from_secs(2);
 
-/// An eviction suggests a connection flood, so for this long afterward, handshakes are evicted
-/// after only `FLOOD_EVICT_AFTER`. Otherwise, stalled connections would fill the accept queue
-/// faster than they're evicted.
+/// How long to assume a connection flood after evicting a handshake. During a flood, the shorter
+/// `FLOOD_EVICT_AFTER` applies. Otherwise, stalled connections would fill the accept queue faster
+/// than they're evicted.
 const FLOOD_PERIOD: Duration = Duration::from_secs(10);
 const FLOOD_EVICT_AFTER: Duration = Duration::from_millis(100);
 
@@ -82,7 +82,7 @@ pub struct Incoming {
 #[derive(Clone)]
 pub(crate) struct ServerTls {
     pub(crate) credentials: Credentials,
-    /// Whether the registry accepts plaintext clients, in which case the instance does too.
+    /// Whether the instance also accepts plaintext callers. Mirrors the registry's own setting.
     pub(crate) allow_plaintext: Arc<AtomicBool>,
     /// Identity filter. If `None`, any caller with a valid certificate is allowed.
     pub(crate) allow: Option<AllowCaller>,
@@ -90,7 +90,8 @@ pub(crate) struct ServerTls {
 
 pub(crate) type AllowCaller = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
-/// Tracks all of an instance's connections, including upgraded ones that its server has handed off.
+/// Tracks all of an instance's connections. This includes upgraded connections, such as WebSockets,
+/// which the HTTP server no longer manages.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Connections {
     pub(crate) open: TaskTracker,
@@ -165,7 +166,8 @@ impl Incoming {
         Poll::Pending
     }
 
-    /// Logs a rejected connection, warning at most once a minute since anyone can trigger one.
+    /// Logs a rejected connection. Anyone can cause a rejection, so warnings are limited to one per
+    /// minute.
     fn log_rejection(&mut self, error: &io::Error) {
         // TCP health checks connect and immediately disconnect.
         let is_health_check = matches!(
@@ -299,8 +301,9 @@ async fn handshake(
         return Err(io::Error::other(format!("{identity} is not allowed")));
     }
 
-    // Dropping the sender must not evict the connection. A server drops it along with the listener
-    // during shutdown, and still has to finish its in-flight requests.
+    // Evict the connection only on an explicit message, not when `evict_tx` is dropped. During
+    // shutdown, the server drops the listener that owns `evict_tx`, but still has in-flight
+    // requests to finish.
     let (evict_tx, evict_rx) = oneshot::channel();
     let aborted = async move {
         tokio::select! {

@@ -18,8 +18,8 @@ const REDUCED_LIMIT_DURATION: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct OpenConnections {
     max: usize,
-    /// A temporary lower limit, and when it was set. Running out of descriptors before reaching
-    /// `max` shows that the process needs more of them for other purposes.
+    /// A temporary limit below `max`, and when it was set. The limit is lowered when the process
+    /// runs out of file descriptors, since that shows that `max` leaves too few for other uses.
     reduced_limit: Option<(usize, Instant)>,
     /// Each connection's identity and eviction signal, oldest first. May include closed
     /// connections.
@@ -36,16 +36,16 @@ impl OpenConnections {
     }
 
     /// Returns `true` if a new connection is admitted.
-    ///
-    /// At the limit, the identity with the most connections loses its newest one.
+    /// At the connection limit, this makes room by evicting the newest connection of whichever
+    /// identity has the most connections.
     pub(super) fn admit(&mut self, identity: &Identity, evict_tx: oneshot::Sender<()>) -> bool {
         let reduced_limit = self
             .reduced_limit
             .filter(|(_, at)| at.elapsed() < REDUCED_LIMIT_DURATION);
         let max = reduced_limit.map_or(self.max, |(max, _)| max);
 
-        // Amortize the scan by only pruning closed connections at the limit or when the vector is
-        // full.
+        // Pruning closed connections scans the whole vector. To amortize that cost, only prune when
+        // the vector has reached `max` or is about to reallocate.
         if self.connections.len() >= max.min(self.connections.capacity()) {
             self.connections
                 .retain(|(_, evict_tx)| !evict_tx.is_closed());
@@ -57,7 +57,8 @@ impl OpenConnections {
                 .iter()
                 .filter(|(other, _)| other == identity)
                 .count();
-            // Only evict from an identity that has more connections than the new caller will have.
+            // Only evict from an identity that has more connections than this caller, counting this
+            // caller's new connection.
             if !self.evict_newest(already_open + 1) {
                 return false;
             }
@@ -67,8 +68,8 @@ impl OpenConnections {
         true
     }
 
-    /// Recovers from descriptor exhaustion by evicting from identities with more than `allowance`
-    /// connections.
+    /// Evicts connections after the process runs out of file descriptors. Only affects identities
+    /// with more than `allowance` connections.
     pub(super) fn reclaim_descriptors(&mut self, allowance: usize) {
         self.connections
             .retain(|(_, evict_tx)| !evict_tx.is_closed());

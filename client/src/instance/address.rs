@@ -57,9 +57,10 @@ fn address_from_name(listener: SocketAddr, host: &str) -> Result<String, Error> 
         ))
     })?;
 
-    // Only warn, since the name may resolve to loopback or the port may belong to a proxy.
+    // Callers probably can't reach a loopback listener under another name. This is only a warning,
+    // since the name may resolve to loopback or the port may belong to a proxy.
     if listener.ip().is_loopback() && authority.host() != "localhost" {
-        tracing::warn!(%listener, host, "the instance listens only on loopback, so callers may not reach it");
+        tracing::warn!(%listener, host, "the instance listens only on loopback, so callers may be unable to reach it");
     }
     Ok(match authority.port() {
         Some(_) => host.to_owned(),

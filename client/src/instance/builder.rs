@@ -23,8 +23,8 @@ use crate::tls;
 /// seconds.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// The accept queue's length, which has to absorb a burst or a pause. The kernel caps it at
-/// `net.core.somaxconn`.
+/// The accept queue's length. The queue must hold the connections that arrive during a burst or
+/// while the process is paused. The kernel caps the length at `net.core.somaxconn`.
 const BACKLOG: i32 = 4_096;
 
 /// Configures an [`Instance`]. Created by [`Client::instance`](crate::Client::instance).
@@ -36,7 +36,8 @@ pub struct InstanceBuilder {
     host: Option<String>,
     registers: Option<bool>,
     registration: RegistrationBuilder,
-    /// Whether any option was set that only takes effect if the instance registers itself.
+    /// Whether any registration option was set. These options have no effect unless the instance
+    /// registers itself.
     has_registration_settings: bool,
     serves_tls: Option<bool>,
     allow: Option<AllowCaller>,
@@ -66,9 +67,8 @@ impl InstanceBuilder {
     }
 
     /// Sets the release that this process runs, such as `v42`. Defaults to `TRIMTAB_GROUP`.
-    ///
-    /// Registering requires one or the other. With a built-in default, a new release would join the
-    /// old release's group and receive traffic immediately.
+    /// An instance can't register without a group. There is deliberately no built-in name, because
+    /// a new release would then join the old release's group and receive traffic immediately.
     pub fn group(mut self, group: impl Into<String>) -> Self {
         self.group = Some(group.into());
         self
@@ -128,11 +128,10 @@ impl InstanceBuilder {
         self
     }
 
-    /// Sets whether the instance registers itself.
-    ///
-    /// Disable this when the Kubernetes sync controller registers the process. Defaults to
-    /// `TRIMTAB_REGISTER`, which `trimtab run` sets to `false`, or to `true` if that isn't set.
-    ///
+    /// Sets whether the instance registers itself. Disable this when the Kubernetes sync controller
+    /// registers the process.
+    /// Defaults to `TRIMTAB_REGISTER`, or to `true` if the variable isn't set. `trimtab run` sets
+    /// the variable to `false`.
     /// When disabled, whatever registers the instance also controls its readiness and draining. The
     /// instance then only learns about revoked identities if this client also calls a service.
     pub fn register(mut self, registers: bool) -> Self {
@@ -141,15 +140,14 @@ impl InstanceBuilder {
     }
 
     /// Sets whether the instance serves mTLS, requiring a certificate from every caller.
-    ///
-    /// Defaults to `TRIMTAB_SERVES_TLS`, which `trimtab run` sets. If that isn't set, TLS is
+    /// Defaults to `TRIMTAB_SERVES_TLS`, which `trimtab run` sets. Without that variable, TLS is
     /// enabled whenever the client has a certificate.
-    ///
-    /// An instance that has a certificate but doesn't register itself must set this option or the
-    /// variable explicitly, to match what its registration tells callers.
-    ///
-    /// While the registry accepts plaintext, so does a registered instance without an
-    /// [`allow`](Self::allow) filter. This lets you migrate a running system to TLS in any order.
+    /// If the instance has a certificate but is registered by another process, you must set either
+    /// this option or the variable. The value must match the registration, which tells callers
+    /// whether to use TLS.
+    /// As long as the registry accepts plaintext, a registered instance accepts plaintext too,
+    /// unless it has an [`allow`](Self::allow) filter. This lets you migrate a running system to
+    /// TLS in any order.
     pub fn tls(mut self, serves_tls: bool) -> Self {
         self.serves_tls = Some(serves_tls);
         self
@@ -187,8 +185,8 @@ impl InstanceBuilder {
         self
     }
 
-    /// Sets how long in-flight requests and streams can run after the drain before their
-    /// connections are closed. Defaults to 10 seconds.
+    /// Sets how long in-flight requests and streams may continue after the drain. Any remaining
+    /// connections are then closed. Defaults to 10 seconds.
     pub fn grace_period(mut self, period: Duration) -> Self {
         self.grace_period = period;
         self
@@ -293,7 +291,8 @@ impl InstanceBuilder {
                 ));
             }
         };
-        // Plaintext can't enforce `allow`, so that combination falls through to an error below.
+        // An `allow` filter can't be enforced without TLS. If a plaintext instance has a filter,
+        // fall through to the errors below.
         if !serves_tls && self.allow.is_none() {
             return Ok(None);
         }

@@ -225,7 +225,7 @@ async fn run_until_drained(
 
     let mut registering = pin!(registering.fuse());
     tokio::select! {
-        // Readiness goes first, so that the initial registration already has the right status.
+        // Poll `readiness` first, so that the initial registration already has the right status.
         biased;
         () = readiness.report(registration) => {}
         Err(rejection) = &mut registering => return Err(rejection),
@@ -235,8 +235,8 @@ async fn run_until_drained(
         }
     }
 
-    // Keep polling any in-progress registration during the drain. If it were dropped, the registry
-    // could grant a lease that we never learn about and can't release.
+    // Keep polling any in-progress registration during the drain. If we dropped that request, the
+    // registry could still grant a lease, and we would never know to release it.
     tokio::select! {
         biased;
         () = drain(registration, drain_timeout) => {}

@@ -7,8 +7,8 @@ use tokio::time::sleep;
 
 use crate::registration::{Readiness, Registration};
 
-/// The minimum time between updates. Each one is a registry write and a new view for every caller,
-/// so a flapping check mustn't send them in a tight loop.
+/// The minimum time between readiness updates. Each update writes to the registry and sends a new
+/// view to every caller, so a flapping health check must be rate limited.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Controls whether an instance receives traffic. Clones share the same state, which stays in

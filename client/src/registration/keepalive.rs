@@ -21,11 +21,11 @@ use crate::registry::failed_attempt::describe;
 use crate::registry::replica_channel::ReplicaChannel;
 use crate::registry::replicas::Replicas;
 
-/// Initial reconnect delay. It's short because instances become suspect unless they renew through
-/// another replica within half a second.
+/// Initial reconnect delay. When the stream breaks, instances have half a second to renew through
+/// another replica before they become suspect, so the delay must be short.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// Bounds on the maximum backoff, which is otherwise a third of the shortest TTL. Waiting longer
-/// could let a new leader or a restored registry expire live instances.
+/// The maximum backoff is a third of the shortest TTL, clamped to these bounds. With a longer
+/// backoff, a new leader or a restored registry could expire the leases of live instances.
 const BACKOFF_CAP_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_CAP_MAX: Duration = Duration::from_secs(5);
 
@@ -120,7 +120,7 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
                 parent: &span,
                 replica,
                 reason,
-                "keepalive stream ended, trying another replica"
+                "keepalive stream ended; trying another replica"
             );
             replicas.fail_over(connection);
 
@@ -129,8 +129,8 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
                 set_unavailable(&leases, Some(format!("{replica}: {reason}")));
             }
 
-            // Move through the endpoints quickly to find a live replica. Only back off after a full
-            // round of failures, or after losing a stream that had been responding.
+            // Try the endpoints in quick succession to find a live replica. Only back off once
+            // every endpoint has failed, or when a stream that had been responding is lost.
             let wait = if failed_attempts.is_multiple_of(replicas.len()) {
                 backoff.set_max(backoff_cap(&leases));
                 backoff.next(&mut rand::rng())
@@ -302,8 +302,8 @@ impl<'a> KeepaliveStream<'a> {
 
     fn on_response(&mut self, response: wire::KeepaliveResponse) -> Result<(), StreamEnd> {
         self.has_response = true;
-        // A leaderless replica can send unsolicited messages without renewing any leases, so they
-        // must not reset the failover timeout.
+        // Only a reply to a keepalive resets the failover timeout. A leaderless replica can still
+        // send unsolicited messages, even though it isn't renewing any leases.
         if !response.unsolicited {
             self.pending_since = None;
         }
@@ -314,8 +314,8 @@ impl<'a> KeepaliveStream<'a> {
             if known != 0 && !self.accepts_other_cluster {
                 return Err(StreamEnd::ClusterMismatch);
             }
-            // A different cluster doesn't have our leases unless it was restored from the old one's
-            // backup, so the instances must re-register.
+            // The instances must re-register, because the new cluster doesn't have our leases. The
+            // exception is a cluster restored from the previous cluster's backup.
             if known != 0 && known != response.restored_from {
                 self.leases.switch_cluster(cluster);
                 return Ok(());

@@ -1,4 +1,5 @@
-//! A client's leases, and the last known routes that it uses to reseed a registry after data loss.
+//! A client's leases and its services' last known routes. If the registry loses its data, the
+//! client reports these routes so that they can be restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -70,7 +71,8 @@ pub(crate) struct Lease {
 pub(super) struct Grant {
     /// The current lease number, or 0 if there is no lease.
     pub(super) number: u64,
-    /// The first lease number granted by this cluster, or 0 if there hasn't been one.
+    /// The number of the first lease that the current cluster granted to this instance, or 0 if
+    /// none.
     first_number: u64,
     /// Time between keepalives.
     pub(super) interval: Duration,
@@ -189,7 +191,8 @@ impl Leases {
             }
             lease.drained.send_replace(is_drained);
 
-            // Log both transitions as warnings, so that no log filter shows one without the other.
+            // Log both the drain and the undrain as warnings, so that any log filter that shows the
+            // drain also shows when it ends.
             if is_drained {
                 tracing::warn!(
                     "an operator has drained instance {id} of {service}, so it receives no new \
@@ -211,9 +214,8 @@ impl Leases {
     }
 
     /// Records that the known route was reported to `cluster`.
-    ///
-    /// The route is kept until the cluster sends a newer one, in case that cluster also loses its
-    /// data.
+    /// We keep our copy in case `cluster` also loses its data. The copy is only replaced when the
+    /// cluster sends a newer route.
     pub(super) fn mark_route_reported(&self, service: &str, cluster: u64) {
         if let Some(known) = self.known_routes().get_mut(service) {
             known.reported_to = cluster;
@@ -228,9 +230,9 @@ impl Leases {
         let mut known_routes = self.known_routes();
         let service = route.service.clone();
 
-        // An empty cluster routes all traffic to whichever group registers first, even one that
-        // should be dark. Reporting our route fixes that, so don't overwrite it with the new
-        // cluster's initial route until it has been reported.
+        // An empty cluster routes all traffic to whichever group registers first, even a group that
+        // should be dark. We correct that by reporting our known route. Until we've done so, don't
+        // let the new cluster's initial route overwrite the known route.
         let awaits_report = known_routes.get(&service).is_some_and(|known| {
             let source = known.route.cluster_id;
             let is_unrelated = source != route.cluster_id && source != restored_from;
@@ -240,7 +242,8 @@ impl Leases {
             return;
         }
 
-        // The received route is outdated if it comes from a backup that predates ours.
+        // The received route is outdated if the registry was restored from a backup that is older
+        // than our known route.
         let is_outdated = known_routes.get(&service).is_some_and(|known| {
             known.route.cluster_id == restored_from
                 && known.route.revision > route.revision
@@ -303,7 +306,8 @@ impl Lease {
         })
     }
 
-    /// Returns the first lease number granted by this cluster, or 0 if there hasn't been one.
+    /// Returns the number of the first lease that the current cluster granted to this instance, or
+    /// 0 if none.
     pub(super) fn first_number(&self) -> u64 {
         self.grant().first_number
     }
@@ -324,7 +328,8 @@ impl Lease {
         };
     }
 
-    /// Marks lease `number` as lost to trigger re-registration, unless it was already replaced.
+    /// Marks lease `number` as lost, which triggers re-registration. Does nothing if a newer lease
+    /// has already been granted.
     pub(super) fn mark_lost(&self, number: u64) {
         let mut grant = self.grant();
         if number != 0 && grant.number == number {

@@ -29,8 +29,8 @@ pub(crate) const NO_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// The backoff only resets once a lease has lasted this long, because every registration writes to
-/// the Raft log.
+/// The backoff only resets once a lease has lasted this long. Every registration writes to the Raft
+/// log, so an instance that keeps losing its lease mustn't re-register in a tight loop.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Reasons are truncated to this many characters, since the registry wouldn't store more.
@@ -74,8 +74,8 @@ impl RegisteredInstance {
         }
     }
 
-    /// Prevents further registrations and waits for any in progress, so that its lease can be
-    /// released.
+    /// Prevents further registrations. If a registration is in progress, waits for it to finish so
+    /// that the resulting lease can be released.
     pub(crate) async fn stop_registering(&self) {
         self.set_desired_status(InstanceStatus::Draining, "it is shutting down");
         // An in-progress registration holds the lock for at most `DEFAULT_TIMEOUT`.
@@ -195,8 +195,8 @@ impl RegisteredInstance {
             return Ok(None);
         };
 
-        // Take the sequence number before reading the status, so that when updates race, the higher
-        // number never carries an outdated status.
+        // Take the sequence number before reading the status. If two updates race, this order
+        // ensures that the update with the higher number never carries an outdated status.
         let sequence = self.status_sequence.fetch_add(1, Ordering::AcqRel) + 1;
         let status = status(&self.request());
 
@@ -274,7 +274,8 @@ impl RegisteredInstance {
     }
 }
 
-/// Reads the current revision, which lets the registry reject a registration that arrives late.
+/// Reads the registry's current revision. A registration includes this revision so that the
+/// registry can reject the request if it arrives late.
 async fn current_revision(channel: ReplicaChannel) -> Result<Option<u64>, Status> {
     let mut routing = RoutingClient::new(channel);
     let request = wire::GetRevisionRequest { low_priority: true };

@@ -41,7 +41,8 @@ struct CachedView {
     /// The registry cluster that sent the view.
     #[prost(fixed64, tag = "1")]
     cluster: u64,
-    /// The writer's configured endpoints, which tell registries apart in a shared directory.
+    /// The registry endpoints configured in the process that wrote this file. In a shared
+    /// directory, they identify which registry the file belongs to.
     #[prost(string, repeated, tag = "2")]
     endpoints: Vec<String>,
     #[prost(message, required, tag = "3")]
@@ -228,7 +229,8 @@ impl Cache {
     /// Deletes views cached from earlier clusters at the same endpoints, keeping `current`.
     fn remove_replaced(&self, service: &str, current: &Path) {
         for path in self.files(service).map(|file| file.path()) {
-            // `read_file` rejects other registries' files, which keeps them from being deleted.
+            // Only delete files that `read_file` accepts, since any other file may belong to a
+            // different registry.
             if path != current && self.read_file(&path, service).is_ok() {
                 // Ignore errors, since another process may have removed the file first.
                 let _ = fs::remove_file(path);

@@ -95,8 +95,8 @@ impl Connector {
     }
 }
 
-/// Returns the addresses in the order to try them. They're sorted before rotating, because DNS
-/// servers shuffle their results.
+/// Returns the addresses in the order to try them, rotated by `generation`. DNS servers shuffle
+/// their results, so the list is sorted first to keep the rotation stable.
 fn rotated(mut addresses: Vec<SocketAddr>, generation: usize) -> Vec<SocketAddr> {
     addresses.sort_unstable();
     addresses.dedup();

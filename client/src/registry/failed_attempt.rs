@@ -58,8 +58,9 @@ pub(crate) fn classify(status: &Status, retry: Retry) -> Disposition {
         return Disposition::Overloaded(wait);
     }
 
-    // Only transport errors have a source. Any other status is the replica's definitive response,
-    // except for these two codes, which leave the outcome unknown.
+    // A status with a `source` is a transport error, so the response was lost. `DEADLINE_EXCEEDED`
+    // and `UNKNOWN` also leave the outcome unknown. Any other status is the replica's definitive
+    // response.
     let is_response_lost = status.source().is_some()
         || matches!(status.code(), Code::DeadlineExceeded | Code::Unknown);
     if !is_response_lost {
@@ -115,8 +116,8 @@ fn pushback(status: &Status) -> Option<Duration> {
     Some(wait.min(PUSHBACK_MAX))
 }
 
-/// Returns `true` if the server rejected a plaintext connection, which it does before reading any
-/// request.
+/// Returns `true` if the server rejected the connection for being plaintext. In that case, the
+/// server didn't read any request.
 pub(crate) fn needs_tls(error: &(dyn StdError + 'static)) -> bool {
     let error = error.downcast_ref().and_then(h2::Error::reason);
     error == Some(h2::Reason::INADEQUATE_SECURITY)

@@ -61,8 +61,9 @@ impl FinalReporter {
             let is_last = stop.run_until_cancelled(watch_ended).await.is_none();
 
             let reports = Arc::clone(&this);
-            // During runtime shutdown, this closure either runs to completion or never starts. Take
-            // the counts inside it, so that `drop` can still send them if it never starts.
+            // During runtime shutdown, this closure either runs to completion or never starts. Call
+            // `take_loads` inside the closure, so that if the closure never starts, the counts
+            // remain for `drop` to send.
             let send = move || reports.send(&reports.subscriptions.take_loads(is_last));
             if spawn_blocking(send).await.is_err() || is_last {
                 return;
@@ -115,7 +116,8 @@ impl Drop for FinalReporter {
     }
 }
 
-/// Sends `requests` on a watch stream, and waits for the replica to process them and close it.
+/// Sends `requests` on a watch stream, then waits until the replica has processed them and closed
+/// the stream.
 async fn exchange(
     channel: ReplicaChannel,
     requests: Vec<WatchRequest>,

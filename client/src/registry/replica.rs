@@ -16,13 +16,14 @@ use crate::registry::replica_channel::{ReplicaChannel, replica_channel};
 use crate::tls::Credentials;
 use crate::user_agent::AGENT;
 
-/// Maximum concurrent requests per replica. A much larger burst could make it close the connection.
+/// Maximum concurrent requests per replica. A much larger burst could make the replica close the
+/// connection.
 const REQUESTS_MAX: usize = 512;
 
 /// HTTP/2 ping settings, which together detect an unresponsive replica within 4 seconds.
-///
 /// The registry waits 8 seconds for a failed replica's callers to reconnect
-/// (`CLIENT_RECONNECT_WINDOW` in the server), which leaves them 4 seconds to find another.
+/// (`CLIENT_RECONNECT_WINDOW` in the server). After detecting the failure, a caller therefore has 4
+/// seconds to find another replica.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -46,7 +47,7 @@ struct CurrentChannel {
 /// Why an endpoint is invalid. Each message completes a sentence that starts with the endpoint.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EndpointError {
-    #[error("has a scheme other than http")]
+    #[error("has an unsupported scheme")]
     Scheme,
     #[error("is not host:port")]
     Authority(#[source] http::uri::InvalidUri),

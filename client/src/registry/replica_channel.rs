@@ -9,8 +9,7 @@ use tower::util::MapResponse;
 use crate::call::status_details::strip_invalid_details;
 
 /// A channel to one replica, for generated gRPC clients.
-///
-/// It removes `grpc-status-details-bin` when tonic would panic on it.
+/// Strips malformed `grpc-status-details-bin` headers, which would make tonic panic.
 pub type ReplicaChannel = MapResponse<Channel, fn(Response<Body>) -> Response<Body>>;
 
 pub(super) fn replica_channel(channel: Channel) -> ReplicaChannel {

@@ -34,7 +34,8 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const ENDPOINTS_MAX: usize = 64;
 
-/// Assume at least this many replicas, since one endpoint may front several.
+/// Assume at least this many replicas, since a single endpoint may be a load balancer or DNS name
+/// for several replicas.
 const REPLICAS_ASSUMED_MIN: usize = 3;
 
 /// Backoff after trying every replica, so that waiting clients don't overload a registry that is
@@ -53,9 +54,8 @@ const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 const READ_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
 /// Minimum per-attempt timeout for writes.
-///
-/// A leaderless replica waits for an election before responding. Timing out sooner would turn a
-/// definite failure into an unknown outcome.
+/// A leaderless replica waits for an election before rejecting a write. If we timed out before that
+/// rejection arrived, we wouldn't know whether the write had been applied.
 const WRITE_TIMEOUT_MIN: Duration = Duration::from_millis(2_500);
 
 /// The revocation list is cleared if no replica responds for this long. The next replica to respond
@@ -83,8 +83,9 @@ struct Inner {
     connect_timeout: Arc<ConnectTimeout>,
     /// Indexes of the endpoints that have timed out since the last successful response.
     timed_out: Mutex<BTreeSet<usize>>,
-    /// Whether every endpoint refused the previous request's connections. If so, the next request
-    /// gives up after one round, since instances and callers retry with their own backoff.
+    /// Whether the previous request gave up because every endpoint refused to connect. If so, the
+    /// next request gives up after one round of refusals, since instances and callers retry with
+    /// their own backoff.
     is_unavailable: AtomicBool,
     /// `None` for plaintext connections.
     credentials: Option<Credentials>,
@@ -321,8 +322,9 @@ impl Replicas {
                 let position = connection.position;
                 let remaining = request.remaining();
 
-                // Don't retry a write on the same replica with less than `WRITE_TIMEOUT_MIN` left,
-                // because a timeout would make its outcome unknown.
+                // With less than `WRITE_TIMEOUT_MIN` left, don't resend a write to a replica that
+                // has already failed. The attempt could time out, leaving the write's outcome
+                // unknown.
                 let is_retry = request.errors[position].is_some();
                 let is_late = retry == Retry::Idempotent && remaining < WRITE_TIMEOUT_MIN;
                 if remaining.is_zero() || (is_retry && is_late) {
@@ -420,8 +422,8 @@ impl Replicas {
             .is_unavailable
             .store(should_give_up, Ordering::Relaxed);
 
-        // Back off even when giving up after one round, so that immediate retries can't become a
-        // busy loop.
+        // If the registry was already unavailable, this request gives up after one round. Back off
+        // anyway, so that code that retries immediately doesn't spin.
         if !should_give_up || was_unavailable {
             let delay = backoff.next(&mut rand::rng());
             sleep(delay.min(request.remaining())).await;
@@ -430,10 +432,9 @@ impl Replicas {
     }
 
     /// Awaits one attempt on the current replica, including any time spent connecting.
-    ///
-    /// The timeout is normally `base`, which skips unresponsive replicas quickly. A replica that
-    /// has already timed out may just be slow to connect, so it gets at least the connect timeout.
-    /// Both are capped at `max`.
+    /// The timeout is normally `base`, so that unresponsive replicas are skipped quickly. A replica
+    /// that has timed out before may just be slow to connect, so its timeout is raised to at least
+    /// the connect timeout. The timeout never exceeds `max`.
     pub(crate) async fn attempt<T>(
         &self,
         base: Duration,
@@ -485,14 +486,14 @@ impl Replicas {
     }
 
     /// Abandons a connection and moves on to the next endpoint.
-    ///
-    /// Has no effect if another request already failed over from it. Must be called within a Tokio
-    /// runtime.
+    /// Has no effect if another request has already abandoned the same connection. Must be called
+    /// within a Tokio runtime.
     pub fn fail_over(&self, from: ConnectionId) {
         let since = *self.unavailable_since().get_or_insert_with(Instant::now);
         if since.elapsed() >= FORGET_REVOKED_AFTER {
-            // An attacker with a stolen replica key could have told us that every other replica is
-            // revoked. Clear the list so that we aren't locked out permanently.
+            // No replica has responded for a while. An attacker with a stolen replica key could
+            // have caused that by telling us that all other replicas are revoked. Clear the
+            // revocation list so that we aren't locked out permanently.
             self.set_revoked(&wire::RevokedIdentities::default());
         }
 
@@ -525,8 +526,8 @@ impl Replicas {
         self.inner.replicas.len()
     }
 
-    /// Returns how many attempts count as having tried every replica, allowing for endpoints that
-    /// front several.
+    /// Returns how many attempts to make before assuming that every replica has been tried. This
+    /// can exceed the number of endpoints, because one endpoint may lead to several replicas.
     pub(crate) fn attempts_per_round(&self) -> usize {
         self.len().max(REPLICAS_ASSUMED_MIN)
     }

@@ -33,7 +33,8 @@ struct State {
     published: BTreeMap<Arc<str>, watch::Sender<ViewState>>,
 }
 
-/// A balancer's subscription to a service. Dropping the last one ends the watch.
+/// A balancer's subscription to a service. The watch ends when the service's last subscription is
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct Subscription {
     shared: Arc<SharedSubscriptions>,
@@ -109,7 +110,8 @@ impl SharedSubscriptions {
         }
     }
 
-    /// Installs a cached view and returns `true`, unless the registry has already responded.
+    /// Installs a cached view if the registry hasn't responded yet. Returns `true` if the view was
+    /// installed.
     pub(crate) fn use_cached_view(&self, service: &str, cached: ViewState) -> bool {
         let mut state = self.lock();
         let is_used = state.subscriptions.use_cached_view(service, cached);
@@ -142,7 +144,8 @@ impl Subscription {
         &self.service
     }
 
-    /// Returns a receiver for the service's state, which closes when its last balancer is dropped.
+    /// Returns a receiver for the service's state. The channel closes when the service's last
+    /// balancer is dropped.
     pub(crate) fn view_state(&self) -> watch::Receiver<ViewState> {
         self.view_state.clone()
     }
@@ -171,7 +174,8 @@ impl Subscription {
         &self.loads
     }
 
-    /// Reports that this balancer now routes with `revision`, so that it can be acked.
+    /// Reports that this balancer now routes with `revision`, so that the watch stream can ack the
+    /// revision.
     pub(crate) fn mark_view_applied(&self, revision: u64, source: Source) {
         let subscriptions = &mut self.shared.lock().subscriptions;
         subscriptions.mark_view_applied(&self.service, self.subscriber, revision, source);

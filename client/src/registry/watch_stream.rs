@@ -30,9 +30,9 @@ const RESPONSE_BATCH_SIZE: usize = 4_096;
 /// How long a closing stream waits for the replica to read its last messages.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// On drop, drains a stream's responses in the background until the replica closes it.
-///
-/// Dropping them directly would reset the stream and could lose a load report in transit.
+/// A guard that, when dropped, keeps reading responses in the background until the replica closes
+/// the stream.
+/// Simply dropping the response stream would reset it, and a load report in transit could be lost.
 struct GracefulClose(Option<Streaming<wire::WatchResponse>>);
 
 impl Drop for GracefulClose {

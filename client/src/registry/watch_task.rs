@@ -89,8 +89,8 @@ pub(crate) async fn run(
 impl FailedConnections {
     /// Records a stream's result. `error` is set if the stream couldn't be opened.
     fn record(&mut self, endpoint: &str, error: Option<&Status>) {
-        // Only transport errors have a source. Anything else means that we reached a replica, so
-        // reset the count.
+        // Reset the count if we reached a replica. Only a transport error, meaning a status with a
+        // `source`, counts as a failed connection.
         let Some(status) = error.filter(|status| status.source().is_some()) else {
             *self = Self::default();
             return;

@@ -27,8 +27,9 @@ const POD_PAGE_SIZE: u32 = 100;
 /// Maximum updates queued during a rebuild.
 const UPDATES_MAX: usize = 4_096;
 
-/// Bounds on the interval between rebuilds. The minimum limits CPU use, since a rebuild scans every
-/// Pod. The maximum picks up status and zone changes that happen without a Pod update.
+/// Bounds on how often the instance sets are rebuilt. The minimum interval limits CPU use, since a
+/// rebuild scans every Pod. The maximum forces a periodic rebuild, since an instance's status or
+/// zone can change without a Pod update.
 const REBUILD_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const REBUILD_INTERVAL_MAX: Duration = Duration::from_secs(5);
 

@@ -45,8 +45,8 @@ enum Progress {
     Done { at: Instant },
 }
 
-/// Performs the desired writes, retrying failures with backoff and periodically refreshing the rest
-/// for as long as they remain desired.
+/// Performs each write for as long as it remains in `desired`. Failed writes are retried with
+/// backoff, and successful writes are repeated periodically.
 pub(crate) async fn reconcile(client: Client, mut desired: watch::Receiver<DesiredWrites>) {
     let mut writes = HashMap::new();
     loop {

@@ -13,8 +13,9 @@ use crate::apiserver::describe;
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// How long a new Pod waits for its zone. This is generous so that a controller starting against a
-/// slow API server doesn't clear every instance's zone.
+/// How long a new Pod waits for its Node's zone. After a timeout, the Pod is registered without a
+/// zone. A short timeout would therefore clear every instance's zone if the controller started
+/// while the API server was slow.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const CONCURRENT_LOOKUPS_MAX: usize = 32;

@@ -58,8 +58,8 @@ impl Controller {
             }
             Action::SwitchToStable => self.switch_to_stable(releases, state).await,
             Action::TearDownStable => self.tear_down_stable(releases, state).await,
-            // Argo's own CLI never patches this field, so the acceptance suite verifies it against
-            // a real Argo controller.
+            // Patching `stableRS` goes beyond what Argo's own CLI does, so the acceptance suite
+            // checks that a real Argo controller honors the patch.
             Action::MakeStable(hash) => {
                 return self.patch_status(argo, json!({ "stableRS": hash })).await;
             }
@@ -78,8 +78,8 @@ impl Controller {
         }
     }
 
-    /// Returns whether `argo` is still the Rollout's current version. The watch cache keeps serving
-    /// stale objects after a watch fails.
+    /// Checks with the API server that `argo` is still the Rollout's current version. `argo` comes
+    /// from the watch cache, which keeps serving stale objects after a watch fails.
     async fn is_up_to_date(
         &self,
         argo: &ArgoRollout,

@@ -87,7 +87,8 @@ impl Spec {
 
         let mut plan = flags.plan.plan();
         plan.teardown_after.get_or_insert(TEARDOWN_AFTER);
-        // Argo's `stableService` keeps sending traffic to the old release until Argo resumes.
+        // Argo's `stableService` sends traffic to the old release until Argo resumes, whatever the
+        // weights are. The plan must allow that traffic.
         plan.allow_bypass |= self.strategy["canary"]["stableService"].is_string();
         Ok(plan)
     }

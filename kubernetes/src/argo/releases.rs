@@ -27,8 +27,8 @@ pub(super) struct Releases {
     pub(super) is_paused_by_user: bool,
     /// Whether Argo has resumed but hasn't yet marked `new` as stable.
     pub(super) is_finishing: bool,
-    /// Identifies the current pause, if Argo is waiting for a verdict. It's stored as the rollout's
-    /// reason, which ties the rollout to this pause.
+    /// Identifies Argo's current pause, if Argo is waiting for a verdict. The Trimtab rollout
+    /// started for this pause stores the same string as its `reason`, so the two can be matched.
     pub(super) pause: Option<String>,
     pub(super) plan: Result<Plan, PlanError>,
 }
@@ -147,7 +147,8 @@ impl Release {
     }
 }
 
-/// Returns the services that a workload's non-terminating Pods belong to, and all of its Pods.
+/// Returns a workload's services and Pods. Terminating Pods are included in the Pod list, but
+/// ignored when collecting the services.
 fn workload_pods<'a>(
     origin: &InstanceOrigin,
     snapshot: &'a Snapshot,

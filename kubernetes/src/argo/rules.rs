@@ -42,7 +42,8 @@ pub(super) fn decide(argo: &Releases, service: &ServiceState) -> Decision {
     Decision { action, events }
 }
 
-/// Returns why the Rollout may not control the service, if it isn't the service's sole owner.
+/// Returns a description of the conflict if the Rollout isn't the service's sole owner. Only a sole
+/// owner may control the service.
 ///
 /// Any Pod can carry any service label, so the label alone doesn't prove ownership.
 fn ownership_conflict(argo: &Releases, service: &ServiceState) -> Option<String> {
@@ -95,7 +96,8 @@ fn next_action(argo: &Releases, service: &ServiceState) -> Next {
         if is_live(rollout) && canary == stable {
             return Ok(Some(Action::Promote(rollout.id)));
         }
-        // Prefer a rollback to a switch, because it also excludes the group from fallback.
+        // Prefer a rollback to a switch. Both move the traffic, but a rollback also stops callers
+        // from falling back to the canary.
         if !is_desired(canary) && (is_live(rollout) || is_completed) && returns_to_stable {
             return Ok(Some(Action::RollBack(rollout.id)));
         }
@@ -121,7 +123,8 @@ fn next_action(argo: &Releases, service: &ServiceState) -> Next {
 
 /// Decides the next action if Argo is waiting for a verdict.
 ///
-/// Assumes that no rollout is in progress and that only releases Argo wants have weight.
+/// Assumes that no rollout is in progress, and that all weight is on Argo's stable release or its
+/// new, unaborted release.
 fn handle_pause(argo: &Releases, service: &ServiceState) -> Next {
     let new = argo.new.group.as_str();
     if argo.is_paused_by_user {
@@ -152,8 +155,9 @@ fn handle_pause(argo: &Releases, service: &ServiceState) -> Next {
 /// Returns the template hash of a release that reached 100% of traffic but was superseded by a new
 /// commit before Argo marked it as stable.
 ///
-/// Left alone, Argo would delete this release's Pods and keep the old release, which may have
-/// caused an incident. Reverts are excluded, because they explicitly ask for the old release.
+/// Left alone, Argo would delete the serving release's Pods and keep the old stable release, even
+/// if the old release was replaced because of an incident. Returns `None` if the new commit is a
+/// revert, since a revert explicitly asks for the old release.
 fn replaced_before_teardown<'a>(argo: &'a Releases, service: &ServiceState) -> Option<&'a str> {
     let stable = &argo.stable.group;
     let new = &argo.new.group;

@@ -71,8 +71,8 @@ pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a
     bypassed.chain(replacing).collect()
 }
 
-/// Returns Pods created by a rolling update: those whose template differs from the oldest Pod's in
-/// the same workload and group.
+/// Returns the Pods created by a rolling update. A Pod qualifies if the oldest Pod in its workload
+/// and group has a different template.
 fn replacements<'a>(pods: &Pods<'a>) -> impl Iterator<Item = &'a PodRef> {
     let mut by_age = pods.to_vec();
     by_age.sort_by_key(|(_, pod)| pod.created);

@@ -93,9 +93,10 @@ fn closed_gate(pod: &Pod) -> Option<&str> {
 /// Returns the deadline for a restarted kubelet to probe the Pod, or `None` if the containers are
 /// unready for another reason.
 ///
-/// A restarted kubelet reports running containers as unready until it has probed them. After a node
-/// outage, `Ready` turns false before `ContainersReady` while the same containers keep running,
-/// whereas a failed probe changes both conditions at once.
+/// A restarted kubelet reports running containers as unready until it has probed them. The
+/// conditions' timestamps distinguish this case from a failed probe. After a node outage, `Ready`
+/// turns false before `ContainersReady` does, and the same containers keep running. A failed probe
+/// changes both conditions at once.
 fn first_probe_deadline(pod: &Pod) -> Option<Timestamp> {
     let since = |kind| condition(pod, kind)?.last_transition_time.0;
     let lost_at = since(READY)?;

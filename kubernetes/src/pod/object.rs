@@ -28,7 +28,7 @@ pub(crate) struct Pod {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(from = "MetadataFields")]
 pub(super) struct Metadata {
-    /// Excludes timestamps, which `k8s-openapi` can't always parse.
+    /// The standard metadata without its timestamps, which `k8s-openapi` can't always parse.
     object: ObjectMeta,
     pub(super) created: Time,
     pub(super) is_being_deleted: bool,

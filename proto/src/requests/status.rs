@@ -43,7 +43,8 @@ pub enum Outcome {
     ClientError,
     /// A server error, a missing or incomplete response, 429 or RESOURCE_EXHAUSTED.
     Failure,
-    /// The caller canceled the request before it had taken unusually long.
+    /// The caller canceled the request. This excludes requests that had already been pending
+    /// unusually long.
     Canceled,
 }
 

@@ -15,11 +15,11 @@ use trimtab_registry::state::Registry;
 use trimtab_registry::text::Reason;
 use trimtab_registry::timestamp::Timestamp;
 
-/// How long before an alarm fired a change still counts as recent.
+/// A change counts as recent if it happened at most this long before the alarm fired.
 const RECENT_CHANGE_WINDOW: Duration = Duration::from_secs(600);
 
-/// Maximum ratio of a service's errors to its failed requests to a dependency. Above this, the
-/// dependency accounts for too few of the errors to be their cause.
+/// Limits when a dependency can be blamed for a service's errors. The service may have at most this
+/// many errors for each failed request that it sent to the dependency.
 const ERROR_RATIO_MAX: u64 = 2;
 
 /// Maximum dependency depth to follow, which bounds the work during a system-wide outage.
@@ -118,8 +118,9 @@ impl FailedRequests {
         })
     }
 
-    /// Returns the direct dependency with an alarm that failed the most requests, provided it
-    /// failed enough to account for `errors`.
+    /// Of `caller`'s direct dependencies that have an alarm, returns the dependency with the most
+    /// failed requests. Returns `None` if those failures are too few to explain the caller's
+    /// `errors`.
     fn direct_cause<'a>(
         &self,
         caller: &ServiceName,

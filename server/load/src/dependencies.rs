@@ -177,8 +177,8 @@ impl Dependencies {
 
     /// Returns the dependency totals to include in a poll response.
     ///
-    /// A dependency is included if it had a recent error, if its caller is in `callers`, or if
-    /// `all` is set and it had recent traffic.
+    /// Always includes the dependencies of `callers` and any dependency with a recent error. If
+    /// `all` is set, also includes every dependency with recent traffic.
     pub fn messages(
         &self,
         now: Duration,

@@ -32,8 +32,8 @@ const FAULT_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// How much the error rate must rise for the errors to be attributed to a switch.
 ///
-/// The ratio is lower than the alarm threshold's because gRPC clients also report routine errors
-/// such as NOT_FOUND.
+/// gRPC clients also report routine errors such as NOT_FOUND, which inflate the rate before the
+/// switch. This threshold therefore uses a lower ratio than the alarm threshold does.
 const SWITCH_INCREASE_THRESHOLD: Threshold = Threshold::new(1.5, 0.03);
 
 /// The inputs from which one service's findings are computed.
@@ -76,8 +76,8 @@ pub struct Finding {
     pub only_release: Option<GroupName>,
     /// The healthier release that the subject was compared with.
     pub better: Option<GroupName>,
-    /// The release to consider rolling back, because it's worse than another or because the problem
-    /// started when traffic switched to it.
+    /// The release to consider rolling back. Either it performs worse than another release, or the
+    /// problem started when it took over the traffic.
     pub suspect: Option<GroupName>,
     /// Whether the last 10 seconds are enough to show the problem.
     pub is_recent: bool,
@@ -175,7 +175,8 @@ impl Evidence<'_> {
         self.scan_windows(&scope)
     }
 
-    /// Fills in the scope's outliers from every window and both kinds of fault.
+    /// Returns `scope` with `outliers` set to the instances that are outliers in any window, for
+    /// either kind of fault.
     fn with_outliers(&self, scope: Scope) -> Scope {
         let long = self
             .long
@@ -237,8 +238,9 @@ impl Evidence<'_> {
     fn still_applies(&self, scope: &Scope, subject: &Subject, length: Duration) -> bool {
         let is_firing = self.firing.iter().any(|firing| firing.applies_to(subject));
 
-        // An empty window never counts as below the threshold. Without this check, errors from a
-        // resolved incident would fire a new alarm as soon as traffic stopped.
+        // Require a recent fault before firing a new alarm. An empty window never counts as below
+        // the threshold, so errors from a resolved incident would otherwise fire an alarm as soon
+        // as traffic stopped.
         let has_new_fault = self
             .excesses(scope, subject)
             .any(|(window, excess)| window <= FAULT_AGE_MAX && excess.rate.faults > 0);
@@ -401,8 +403,8 @@ impl FiringAlarm {
 
     /// Returns the subjects that can keep this alarm firing.
     ///
-    /// Instance alarms have none because they don't identify the instance. They resolve as soon as
-    /// no window shows an outlier.
+    /// A `FiringAlarm` doesn't identify an instance, so the list is empty for an instance alarm.
+    /// Such an alarm resolves as soon as no window shows an outlier.
     fn subjects(&self) -> Vec<Subject> {
         match (self.kind, self.group.clone()) {
             (Kind::ServiceHighErrorRate, _) => vec![Subject::Service],

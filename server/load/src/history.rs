@@ -18,8 +18,8 @@ const RETENTION: Duration = Duration::from_secs(3_600);
 
 const PERIOD_MIN: Duration = Duration::from_secs(2);
 
-/// Maximum number of rows per hour, at 40 bytes each. Periods lengthen as groups are added, to stay
-/// within this limit.
+/// Maximum number of rows per hour, at 40 bytes each. Every poll adds a row per group, so polls
+/// become less frequent as groups are added.
 const ROWS_MAX: u32 = 1_000_000;
 
 /// The last hour of traffic, with one period per poll.
@@ -54,13 +54,15 @@ struct Period {
 #[derive(Debug)]
 struct Row {
     group: Arc<Group>,
-    /// Attempts routed by weight. Rollouts use this field and the next three.
+    /// Number of attempts routed by weight. Rollouts use this with `errors`, `client_faults` and
+    /// `mean_micros`.
     requests: u32,
     errors: u32,
     client_faults: u32,
     /// Mean latency. As in the other latency fields, 0 means unknown.
     mean_micros: u32,
-    /// All requests, however they were routed. Charts use this field and the next three.
+    /// Number of requests, however they were routed. Charts use this with `failed_requests` and the
+    /// two percentiles.
     all_requests: u32,
     failed_requests: u32,
     p50_micros: u32,

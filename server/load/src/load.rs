@@ -13,7 +13,8 @@ use crate::table::{Row, Sums, Table};
 /// The window over which current traffic shares and error rates are measured.
 pub const LOAD_WINDOW: Duration = Duration::from_secs(10);
 
-/// Minimum total in-flight time for a latency estimate, at which it's accurate to about 50%.
+/// Minimum total in-flight time needed to estimate latency. With this much data, the estimate is
+/// accurate to about 50%.
 const TIME_IN_FLIGHT_MIN: Duration = Duration::from_secs(4);
 
 /// The group that requests were sent to, or `None` if no instance was available.
@@ -32,12 +33,13 @@ pub struct Load {
     pub client_errors: u64,
     /// Requests that were redirected. Not included in `errors`.
     pub redirects: u64,
-    /// Requests that the caller canceled without an unusually long wait. Not included in
+    /// Requests that the caller canceled before they had taken unusually long. Not included in
     /// `requests`.
     pub cancelled: u64,
     /// Completed or canceled requests that had a sticky routing bucket.
     pub sticky_requests: u64,
-    /// Attempts that followed an attempt on another group. Not included in `requests`.
+    /// Attempts that fell back to this group after trying another group. Not included in
+    /// `requests`.
     pub fallback_requests: u64,
     /// Failed fallback attempts. Included in `fallback_requests`.
     pub fallback_errors: u64,
@@ -101,7 +103,8 @@ impl Load {
 
     /// Returns the number of non-sticky requests.
     ///
-    /// Only these are routed independently, so only they show whether a group receives its share.
+    /// Use this count to check whether a group receives its share. Sticky requests would skew the
+    /// check, because they aren't routed independently of each other.
     pub fn independent_requests(&self) -> u64 {
         self.requests
             .saturating_add(self.cancelled)

@@ -20,7 +20,8 @@ pub const METHODS_MAX: usize = 20;
 /// more than [`METHODS_MAX`] names in total.
 pub const COMBINED_METHODS_MAX: usize = 5 * METHODS_MAX;
 
-/// Number of candidates at which the lower-scoring half is evicted.
+/// Maximum number of candidate methods. When the limit is reached, the lower-scoring half is
+/// evicted.
 const CANDIDATES_MAX: usize = 128;
 
 /// Interval at which all scores are halved, so that they reflect recent traffic.

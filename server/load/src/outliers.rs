@@ -25,10 +25,11 @@ use crate::load::Load;
 use crate::rate::{FAILURES_MIN, FAULT_ALARM_THRESHOLD, Fault, Rate};
 use crate::service_load::ServiceLoad;
 
-/// Minimum number of ready peers when successful requests aren't attributed to instances.
+/// How many ready peers an outlier must have if callers don't report successes per instance.
 ///
-/// Without attribution, a healthy instance looks the same as an ejected one. Callers eject at most
-/// half of the instances by default, so with this many peers, at least one received traffic.
+/// In such reports, a healthy peer looks the same as an ejected peer: neither has faults. Callers
+/// eject at most half of the instances by default, so with this many peers, at least one peer
+/// received traffic.
 const UNATTRIBUTED_PEERS_MIN: usize = 2;
 
 /// A service's outliers for one kind of fault.
@@ -151,8 +152,9 @@ impl<'a> OutlierAnalysis<'a> {
 
     /// Returns a release's fault rate excluding outliers.
     ///
-    /// `load` may cover all callers or a single identity. The fault count is capped rather than
-    /// reduced, so that a false report about an instance can't hide another caller's faults.
+    /// `load` may cover all callers or a single identity. Its fault count is capped at the group's
+    /// total without outliers. Subtracting the outliers' faults instead would let one caller's
+    /// false report about an instance hide another caller's faults.
     pub(crate) fn rate(&self, group: &GroupName, load: &Load) -> Rate {
         let rate = self.fault.rate(load);
         let Some(remainder) = self.remainders.get(group) else {
@@ -164,10 +166,10 @@ impl<'a> OutlierAnalysis<'a> {
         }
     }
 
-    /// Returns the rate to use when `group` is the reference in a comparison.
+    /// Returns the rate to use when another release is compared against `group`.
     ///
-    /// Requests to outliers aren't evidence that the release is healthy, so the sample size is
-    /// capped at the traffic to its other instances.
+    /// Requests to outliers aren't evidence that `group` is healthy, so the sample size is capped
+    /// at the traffic to the group's remaining instances.
     fn comparison_rate(&self, group: &GroupName, load: &Load) -> Rate {
         let rate = self.rate(group, load);
         let Some(remainder) = self.remainders.get(group) else {
@@ -192,8 +194,8 @@ impl<'a> OutlierAnalysis<'a> {
 
 /// Returns the number of requests that aren't attributed to an instance.
 ///
-/// Group and instance reports can arrive at different times, so small gaps are normal. The result
-/// is 0 unless most successful requests are unattributed.
+/// A few requests are normally unattributed, because group and instance reports can arrive at
+/// different times. The result is therefore 0 unless most successful requests are unattributed.
 fn unattributed_requests(attributed: Rate, requests: u64) -> f64 {
     let unattributed = requests.saturating_sub(attributed.requests) as f64;
     let successes = requests.saturating_sub(attributed.faults) as f64;

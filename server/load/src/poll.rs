@@ -22,8 +22,8 @@ pub struct Poll {
     replicas: BTreeMap<ReplicaId, Option<u64>>,
     /// Per-replica totals, keyed by service.
     services: HashMap<String, Vec<(ReplicaId, ServiceLoadTotals)>>,
-    /// Dependency totals, keyed by calling service. The inner map deduplicates failing
-    /// dependencies, which are repeated on every page of a poll.
+    /// Dependency totals, keyed by calling service. Replicas repeat their failing dependencies on
+    /// every page of a poll, so the inner map removes the duplicates.
     dependencies: HashMap<String, HashMap<DependencyRow, DependencyTotals>>,
 }
 
@@ -53,8 +53,8 @@ struct Row {
     replica: ReplicaId,
     /// Whether the requests were routed by name or rule rather than by weight.
     is_by_name: bool,
-    /// The service, group, row kind, instance and identity, joined with spaces. This is unambiguous
-    /// because only the identity can contain a space.
+    /// The service, group, row kind, instance and identity, joined with spaces. Only the last part
+    /// can contain a space, so different rows never share a key.
     names: String,
 }
 

@@ -18,7 +18,8 @@ use crate::fisher_test;
 use crate::load::Load;
 use crate::threshold::Threshold;
 
-/// Minimum error count for a finding. Fewer could come from one event, such as a broken connection.
+/// Minimum error count for a finding. A smaller number of errors could all come from one event,
+/// such as a broken connection.
 pub const FAILURES_MIN: u64 = 10;
 
 /// Alarm threshold for fault rates.
@@ -48,7 +49,8 @@ pub const ALPHA: f64 = 1e-5;
 pub enum Fault {
     /// The request failed or couldn't reach the group.
     Failure,
-    /// A failure, client error or redirect. Turning a 500 into a 400 leaves this count unchanged.
+    /// A failure, client error or redirect. These are counted together, so a release that turns
+    /// 500s into 400s has the same rate as before.
     Unsuccessful,
 }
 
@@ -118,7 +120,8 @@ impl Rate {
         fisher_test::p_value([row(self), row(lower)])
     }
 
-    /// Returns the error rate of requests that completed in a group, counting retried ones once.
+    /// Returns a group's error rate per request rather than per attempt. A retried request counts
+    /// once, in the group where it completed.
     pub fn from_requests(load: &Load) -> Rate {
         let failed = load.errors.saturating_add(load.fallback_errors);
         let retried = load.retried.min(failed);
@@ -182,8 +185,8 @@ pub fn is_within_noise(count: u64, total: u64, expected: f64) -> bool {
     chernoff_bound(count, total, expected) >= ALPHA
 }
 
-/// Returns the one-sided Chernoff bound on the probability of deviating from the fraction
-/// `expected` by at least as much as `count` out of `total` does.
+/// Returns an upper bound on the probability of a result as extreme as `count` out of `total`, if
+/// the true fraction is `expected`. This is the one-sided Chernoff bound.
 pub fn chernoff_bound(count: u64, total: u64, expected: f64) -> f64 {
     let fraction = count as f64 / total.max(1) as f64;
     let term = |fraction: f64, expected: f64| match fraction {
@@ -205,10 +208,10 @@ pub fn significantly_exceeds(count: f64, limit: f64) -> bool {
     count > limit + 3.0 * limit.sqrt() + 3.0
 }
 
-/// Returns the median latency of `other` if it's much faster than `load`.
+/// Returns `other`'s median latency if `other` is much faster than `load`.
 ///
-/// That is the case when 75% of the requests in `load` take over 3 times that median, and over 10
-/// ms longer. If `load` has few samples, they're compared with the p99 instead.
+/// "Much faster" means that 75% of `load`'s requests take over 3 times that median, and exceed it
+/// by over 10 ms. If `load` has few samples, the test uses `other`'s p99 in place of the median.
 pub fn median_if_much_faster(load: &Load, other: &Load) -> Option<Duration> {
     let requests = load.latencies.requests();
     if requests < FEW_TIMED_MIN || other.latencies.requests() < TIMED_MIN {
@@ -227,7 +230,7 @@ pub fn median_if_much_faster(load: &Load, other: &Load) -> Option<Duration> {
     }
 }
 
-/// Returns the estimated latency of `load` if it's far above that of `other`.
+/// Returns `load`'s estimated latency if it far exceeds the estimate for `other`.
 ///
 /// Only applies when callers don't report latency.
 pub fn slow_estimate(load: &Load, other: &Load) -> Option<Duration> {

@@ -24,15 +24,15 @@ const WINDOWS: [Duration; 3] = [Duration::from_secs(60), Duration::from_secs(180
 const RETENTION: Duration = Duration::from_secs(600);
 const SLICE: Duration = Duration::from_secs(20);
 
-/// How long after a route change reports may still include older traffic. Callers report once a
-/// second.
+/// Callers report once a second, so for this long after a route change, reports may still include
+/// traffic that used the old route.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// How long after a switch the new release is compared with the releases it replaced.
 const SWITCH_TRACKING: Duration = Duration::from_secs(3_600);
 
-/// Target sample size for the error rate on each side of a switch. The sample after the switch also
-/// spans at least `AFTER_SWITCH`.
+/// Target number of requests for measuring the error rate just before and just after a switch. The
+/// second measurement also lasts at least `AFTER_SWITCH`.
 const AROUND_SWITCH_REQUESTS: u64 = 30;
 const AFTER_SWITCH: Duration = Duration::from_secs(30);
 
@@ -70,8 +70,9 @@ pub(crate) struct AroundSwitch {
 #[derive(Debug, Default)]
 pub struct LongWindows {
     pub(crate) all: Vec<Window>,
-    /// The windows truncated at the last weight change or gap in a release's traffic, so that
-    /// releases are comparable. `None` if `all` needed no truncation.
+    /// The same windows, shortened so that releases can be compared. They start after the last
+    /// weight change, and after the last gap in any release's traffic. `None` if `all` needed no
+    /// shortening.
     pub(crate) since_change: Option<Vec<Window>>,
     pub(crate) before_switch: Option<BeforeSwitch>,
     pub(crate) around_switch: Option<AroundSwitch>,
@@ -86,8 +87,8 @@ pub(crate) struct Window {
 
 /// Traffic to the old releases in the 10 minutes before a switch.
 ///
-/// If the rollout plan allowed the new release to differ from them, this holds the new release's
-/// own pre-switch traffic instead.
+/// A rollout with `--threshold` or `--ignore` allows the new release to behave differently from the
+/// old releases. In that case, this holds the new release's own pre-switch traffic instead.
 #[derive(Clone, Debug)]
 pub(crate) struct BeforeSwitch {
     /// The highest-weighted release included in `load`.
@@ -426,8 +427,8 @@ impl Slice {
         }
     }
 
-    /// Returns whether a release with weight received no traffic, although statistically it should
-    /// have.
+    /// Returns whether a release received no traffic in this slice, even though its weight made
+    /// some traffic almost certain.
     fn is_missing_release(&self, service: &Service) -> bool {
         let requests = |(_, load): &(TargetGroup, Load)| Fault::Failure.rate(load).requests;
         let total = self

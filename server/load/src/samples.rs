@@ -1,4 +1,5 @@
-//! Sampled responses, which callers check for the features that the control normally returns.
+//! Counts of sampled responses. Callers check each sample for the control's usual response
+//! features, such as headers and fields, and report any that are missing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,8 +11,8 @@ use trimtab_registry::name::InstanceId;
 /// Maximum number of missing features per sample.
 const MISSING_FEATURES_MAX: usize = 8;
 
-/// Row count at which new rows lose their instance and bucket set. At twice this count, new rows
-/// are dropped.
+/// Once there are this many rows, new rows omit the instance and bucket set. At twice this count,
+/// new rows are dropped.
 const EXACT_ROWS_MAX: usize = 1_000;
 
 /// How long a row is kept after its last sample. This is much longer than an analysis interval.

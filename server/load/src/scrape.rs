@@ -80,7 +80,8 @@ impl Scrape {
 
     /// Returns whether both scrapes omitted the same number of invalid values from a sum.
     ///
-    /// If they didn't, the sum would show a spurious drop or jump.
+    /// If the numbers differ, the two sums cover different series, and comparing them would show a
+    /// spurious drop or jump.
     fn is_comparable(&self, earlier: &Scrape, key: &SumKey) -> bool {
         self.invalid_values.get(key) == earlier.invalid_values.get(key)
     }
@@ -152,8 +153,10 @@ impl Scrape {
         self
     }
 
-    /// Returns this scrape's request table in a form that is comparable with `other`. If `other`
-    /// reached the route limit, the routes that it lacks are merged into the catch-all route.
+    /// Returns this scrape's request table, adjusted for comparison with the `other` scrape.
+    ///
+    /// A scrape that reaches the route limit counts further routes under the catch-all route. If
+    /// `other` did that, routes missing from `other` are moved to the catch-all route here too.
     fn requests_known_to(&self, other: &Scrape) -> Table {
         self.requests.renamed(|route| {
             if other.has_overflow && other.requests.rows_for(route).is_empty() {

@@ -76,8 +76,8 @@ impl ClusterLoad {
 }
 
 impl ServiceLoad {
-    /// Merges the traffic from one row of a replica's totals. `row` says which group, instance or
-    /// identity `load` and `table` belong to, and is ignored if its names are invalid.
+    /// Adds `load` and `table` to the group, instance or identity that `row` names. Does nothing if
+    /// the names are invalid.
     pub(crate) fn merge_row(
         &mut self,
         row: &LoadTotals,
@@ -159,12 +159,12 @@ impl ServiceLoad {
         all.saturating_sub(routed_by_name)
     }
 
-    /// Runs `check` on each caller identity's traffic, and notes the reporter in each finding's
-    /// `details`.
+    /// Runs `check` on each caller identity's traffic, and names the reporting identity in each
+    /// finding's `details`.
     ///
-    /// If several identities produce findings, the one with the most faults wins. If none does,
-    /// `check` runs on the combined traffic. Checking identities separately keeps one caller's
-    /// false reports from altering a finding attributed to another.
+    /// If several identities have findings, returns the findings of the identity with the most
+    /// faults. If no identity has any, runs `check` on the combined traffic. Checking identities
+    /// separately keeps one caller's false reports from altering another caller's findings.
     pub fn check_per_identity<T>(
         &self,
         fault: Fault,

@@ -29,11 +29,12 @@ const SUMS_PER_REPORT_MAX: Sums = Sums {
     bytes: 1 << 46,
 };
 
-/// Row count above which new rows only record their status class, to bound the table's size.
+/// Once a table has this many rows, new rows record only the status class instead of the exact
+/// status. This bounds the table's size.
 const EXACT_ROWS_MAX: usize = 1_000;
 
-/// Interval between [`Mark`]s. A series' prior error rate is measured from the older of its two
-/// marks.
+/// Interval between [`Mark`]s. Each series keeps two marks, and its prior error rate covers the
+/// time since the older mark.
 const MARK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Minimum interval between checkpoints, and therefore the resolution of the recent window.

@@ -40,11 +40,11 @@ use crate::model::state::Registry;
 use std::sync::Arc;
 
 impl Registry {
-    /// Applies a committed log entry, whose index must be greater than the last one applied.
+    /// Applies a committed log entry. Entries must be applied in increasing index order.
     ///
-    /// The result depends only on the current state, `at` and `command`. A rejected command just
-    /// advances [`Self::applied`] and, if it has a request ID, is recorded so that retries get the
-    /// same response.
+    /// The result depends only on the current state, `at` and `command`. A rejected command has
+    /// only two effects: [`Self::applied`] advances, and the rejection is recorded under the
+    /// command's request ID, if any, so that retries get the same response.
     pub fn apply(&mut self, at: Position, command: &Command) -> Applied {
         self.skip(at);
 
@@ -89,8 +89,9 @@ impl Registry {
         let is_new = |change: &&Arc<RouteChange>| change.revision == self.applied.revision();
         let changes = changed.flat_map(|service| {
             let routes = service.history().take_while(is_new);
-            // Rollout commands emit their own history events, because a rollout can change state
-            // without producing a new view.
+            // Skip rollout entries, because rollout commands emit those events themselves. A
+            // rollout can change state without producing a new view, and this function would miss
+            // such a change.
             let others = service.other_changes().take_while(is_new);
             routes.chain(others.filter(|change| change.kind != ChangeKind::Rollout))
         });

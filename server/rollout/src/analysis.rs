@@ -1,9 +1,11 @@
 //! Canary analysis for one service in a rollout.
 //!
-//! Each interval's load is split into canary and control, supplemented with instance metrics and
-//! stripped of cold-start errors. Every signal then assesses it, producing a verdict for operators
-//! and findings for the decision table. Evidence is checkpointed, but sliding windows aren't, so a
-//! new leader has to refill them.
+//! Each interval's traffic is split into canary and control. Instance metrics are added, and
+//! cold-start errors are removed. Every signal then assesses the interval, producing a verdict for
+//! operators and findings for the decision table.
+//!
+//! The statistical tests' accumulated evidence is checkpointed. Sliding windows aren't, so a new
+//! leader starts with empty windows.
 
 mod cold_start;
 mod compression;
@@ -72,7 +74,8 @@ pub(crate) struct Analysis {
     /// The last interval's findings, or `None` until this leader has analyzed an interval of the
     /// current step.
     pub(crate) findings: Option<Findings>,
-    /// The largest e-value among the count signals.
+    /// The strongest statistical evidence against the canary from any count-based signal, as an
+    /// e-value.
     pub(crate) evidence: f64,
     /// Whether the last interval changed state that must survive a leader change.
     pub(crate) needs_checkpoint: bool,
@@ -106,8 +109,8 @@ struct SharedState {
     /// Requests to the canary across all steps.
     #[prost(uint64, tag = "5")]
     canary_requests: u64,
-    /// The canary's in-flight request count at the first step or after the last step back, or
-    /// `None` until it has been measured.
+    /// How many requests the canary already had in flight when the rollout started or last stepped
+    /// back. These are assumed to be long-lived streams. `None` until measured.
     #[prost(double, optional, tag = "6")]
     preexisting_streams: Option<f64>,
 }
@@ -149,7 +152,8 @@ impl Analysis {
 
         let mut shared = SharedState::decode(&checkpoint.shared[..]).unwrap_or_default();
         let health = shared.health.take();
-        // No verdict means a new rollout, so any shared state was inherited from a previous bake.
+        // A checkpoint without a verdict belongs to a new rollout. Any shared state in it came from
+        // an earlier bake, so reset the clock and the stream count.
         if checkpoint.analysis.is_none() {
             shared.preexisting_streams = None;
             shared.clock = Clock::new(before, interval_seconds(plan));
@@ -213,9 +217,9 @@ impl Analysis {
         self.health.start_step(is_step_back);
         self.metrics.start_step();
         if step.phase >= Phase::Bake {
-            // Steps before the bake may be shorter than a query window, and only check that the
-            // queries work, so their windows carry over. From the bake onward, each step starts new
-            // windows.
+            // From the bake onward, each step starts new query windows. Earlier steps share their
+            // windows, because those steps only check that the queries work and may be shorter than
+            // a window.
             self.windows = QueryWindows::default();
         }
 
@@ -223,8 +227,9 @@ impl Analysis {
         self.shared.clock.seen = 0;
         self.findings = None;
 
-        // Streams stay open after a step back, so remeasure how many to discount. Skip this if the
-        // `in-flight` signal failed, since hung requests would then be discounted too.
+        // The canary's streams stay open after a step back, so count them again to keep them out of
+        // the in-flight comparison. Skip this if the `in-flight` signal failed, since hung requests
+        // would be mistaken for streams.
         if is_step_back && !has_verdict(&self.verdict, IN_FLIGHT, SignalVerdict::Fail) {
             self.shared.preexisting_streams = None;
         }
@@ -322,8 +327,8 @@ impl Analysis {
 
     /// Reports a canary that is being torn down, or has been unable to accept traffic for a minute.
     ///
-    /// Unready instances are excused if an operator drained one, or if the control is unready too,
-    /// which suggests an external cause.
+    /// A canary whose instances are all unready isn't reported if an operator drained any of them.
+    /// It also isn't reported if the control is unready too, since that suggests an external cause.
     fn check_canary_gone(
         &mut self,
         snapshot: &Snapshot<'_>,
@@ -413,8 +418,8 @@ impl Analysis {
             .control_starts
             .remove_failures(&mut sides.control, &ready.control);
 
-        // Warm-up is measured in requests per instance. If there is no traffic and the plan allows
-        // that, rely on elapsed time alone.
+        // The canary is warm once it has served enough requests per instance. If it has no traffic
+        // and the plan continues without data, warm-up depends only on elapsed time.
         let is_warm = shared.canary_requests >= WARMUP_REQUESTS * ready.canary.len() as u64
             || shared.canary_requests == 0 && plan.if_no_data == IfNoData::Continue;
         shared.clock.advance(added, snapshot.elapsed, is_warm);
@@ -493,7 +498,8 @@ impl Analysis {
             results.push((signal.name, assessment));
         }
 
-        // Passing and skipped signals share a sort key so that they stay in table order.
+        // Give passing and skipped signals the same sort key, so that they stay in the order in
+        // which the signals are defined.
         results.sort_by_key(|(_, assessment)| {
             Reverse(assessment.classification.max(Classification::Skipped))
         });
@@ -630,8 +636,8 @@ impl SignalState {
                 Classification::WorseMean | Classification::SustainedWorseMean
             )
         {
-            // After the bake, the canary carries more load than the control, which may explain the
-            // difference.
+            // After the bake, the canary carries more load than the control. The extra load may
+            // explain the canary's worse mean.
             assessment.classification = Classification::WorseUnderLoad;
         }
 

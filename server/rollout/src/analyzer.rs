@@ -35,14 +35,16 @@ use crate::step::{self, LONG_WINDOW, MINUTE, Phase, Step, TREND, WAIT_MAX};
 /// How long after shipping a rollout can still step back.
 const STEP_BACK_SECONDS: u32 = 3_600;
 
-/// A step that needs more data isn't held until the service has received this many requests, or the
-/// step has run for `COLLECTION_BAKES_MAX` times the bake duration.
+/// A low-traffic step gets extra time to collect data before it can be held. The extra time ends
+/// when the service has received this many requests, or when the step has run for
+/// `COLLECTION_BAKES_MAX` times the bake duration.
 const COLLECTION_REQUESTS_MAX: u64 = 4_000;
 const COLLECTION_BAKES_MAX: u32 = 12;
 
 /// The leader's analysis of one rollout.
 ///
-/// The analyzer only proposes moves. It changes step once the registry has applied one.
+/// The analyzer only proposes moves. It stays on the current step until the registry has applied a
+/// move.
 #[derive(Debug)]
 pub struct Analyzer {
     /// Per-service analyses, in the same order as the rollout's canaries.
@@ -163,8 +165,8 @@ impl Analyzer {
 
     /// Records which dependency, if any, is the likely cause of errors. Call once per interval.
     ///
-    /// A dependency is remembered for `TREND` intervals after it recovers, because its errors
-    /// remain in the service's windows for a while.
+    /// Errors caused by a dependency stay in the service's windows after the dependency recovers.
+    /// The dependency is therefore remembered for another `TREND` intervals.
     pub(crate) fn set_dependency(&mut self, found: Option<Dependency>) {
         let mut earlier = self.dependency.take();
         if let Some(earlier) = &mut earlier {
@@ -173,8 +175,8 @@ impl Analyzer {
         let earlier = earlier.filter(|earlier| earlier.age <= TREND);
         let found = found.map(|dependency| SuspectedDependency { dependency, age: 0 });
 
-        // Prefer a dependency that changed recently. On a tie, `max_by_key` returns the last item,
-        // which is the newer one.
+        // Prefer a dependency that changed recently. A tie goes to `found`, because `max_by_key`
+        // returns the last maximum.
         self.dependency = earlier
             .into_iter()
             .chain(found)
@@ -282,8 +284,8 @@ impl Analyzer {
             return stay;
         }
 
-        // Until this leader has analyzed an interval of the step, it can't tell whether the control
-        // is worse, so no move is safe.
+        // Make no move until this leader has analyzed an interval of the step. Before then, it
+        // could shift traffic to the control without knowing that the control is worse.
         let has_findings = self
             .services
             .iter()
@@ -300,8 +302,9 @@ impl Analyzer {
             return (Move::Finalize, reason);
         }
 
-        // Restart the timer of a degraded bake that can't step back. Without this, it could exceed
-        // the thresholds for its whole duration and then pass after one healthy minute.
+        // A bake at its starting share can't step back, so restart its timer while the service is
+        // degraded. Otherwise the service could exceed the thresholds for the whole bake, and the
+        // bake would pass after one healthy minute.
         let is_service_worse = self
             .classifications()
             .any(|found| found == Classification::ServiceWorse);
@@ -320,7 +323,8 @@ impl Analyzer {
             return (Move::Warn, reason);
         }
 
-        // Only time beyond the step's planned duration counts toward a hold.
+        // A step that waits too long is held. Only count waiting time after the step's planned
+        // duration has elapsed.
         let is_collecting = reason.cause == Cause::Analysis && self.is_collecting_requests(rollout);
         let is_overdue = self.is_overdue(rollout) && !is_collecting;
         if is_waiting && is_overdue && rollout.state != State::Paused {
@@ -472,8 +476,9 @@ impl Analyzer {
         }
 
         state.dependency_intervals += u32::from(waits_for_dependency);
-        // Forget earlier incidents after a long healthy stretch. Bakes are exempt because they
-        // restart after every step back, and could otherwise loop forever.
+        // After a long healthy stretch, reset the step-back count and the time spent waiting for
+        // dependencies. Don't do this for a bake: it restarts after every step back, so resetting
+        // the count could make it loop forever.
         if state.healthy_intervals >= WAIT_MAX && !state.is_stepped_back && !rollout.is_bake() {
             state.steps_back = 0;
             state.dependency_intervals = 0;
@@ -489,8 +494,8 @@ impl Analyzer {
         }
     }
 
-    /// Returns the decision table's action, along with the reason if a control is the worse
-    /// release.
+    /// Runs the decision table and returns its action. If a control is worse than its canary, the
+    /// second value describes the control's problem.
     fn evaluate_table(
         &self,
         registry: &Registry,
@@ -534,8 +539,9 @@ impl Analyzer {
 
     /// Returns `Some` if it's time to stop monitoring a rollout that is no longer live.
     ///
-    /// The reason is normally empty. If monitoring expires with a problem outstanding, the reason
-    /// is `waits_for`, and an operator must decide what to do with the controls.
+    /// The returned reason is normally empty. If the monitoring period ends with an unresolved
+    /// problem (`waits_for`), that problem is returned instead, and an operator must decide what to
+    /// do with the controls.
     fn end_of_analysis(
         &self,
         registry: &Registry,
@@ -600,7 +606,8 @@ impl Analyzer {
             .unwrap_or(0)
     }
 
-    /// Returns whether this leader has observed a full `LONG_WINDOW`, or the whole step if shorter.
+    /// Returns whether this leader has observed `LONG_WINDOW` intervals of the step. A step shorter
+    /// than that must have been observed for its full length.
     fn has_full_windows(&self, rollout: &Rollout) -> bool {
         let window = self
             .step(rollout)

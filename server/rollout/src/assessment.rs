@@ -39,7 +39,8 @@ pub(crate) struct Context<'a> {
     pub(crate) has_baseline: bool,
     /// Whether callers may still be connecting to the canary.
     pub(crate) is_connecting: bool,
-    /// The canary's in-flight request count at the first step or after the last step back.
+    /// How many requests the canary already had in flight when the rollout started or last stepped
+    /// back. These are assumed to be long-lived streams.
     pub(crate) preexisting_streams: f64,
 }
 
@@ -49,7 +50,8 @@ pub(crate) struct Assessment {
     pub(crate) classification: Classification,
     pub(crate) findings: Vec<Finding>,
     pub(crate) metrics: Vec<Metric>,
-    /// For count signals, the e-value for the canary being worse.
+    /// Strength of the statistical evidence that the canary is worse, as an e-value. Only set by
+    /// signals that count events, such as errors.
     pub(crate) evidence: f64,
     /// Whether the signal's state should be checkpointed immediately.
     pub(crate) needs_checkpoint: bool,
@@ -58,7 +60,8 @@ pub(crate) struct Assessment {
     pub(crate) control_loss: Option<ControlFeatureLoss>,
 }
 
-/// A feature missing from the control's responses, which may be errors returned with status 200.
+/// A response feature that the control has stopped returning. The affected responses may be errors
+/// returned with status 200.
 #[derive(Clone, Debug)]
 pub(crate) struct ControlFeatureLoss {
     /// Fraction of the control's requests that are affected.
@@ -77,7 +80,8 @@ pub(crate) enum Classification {
     /// The service as a whole briefly exceeded a baseline threshold.
     ServiceUnstable,
     Inconclusive,
-    /// The canary may have a problem that more traffic at this share wouldn't confirm or rule out.
+    /// The canary may have a problem, but collecting more traffic at this share wouldn't settle the
+    /// question.
     Suspected,
     ServiceWorse,
     /// The canary is worse after the bake, possibly just because its instances carry more load than
@@ -93,8 +97,8 @@ pub(crate) enum Classification {
 impl Context<'_> {
     /// Returns whether the rollout stepped back less than a minute ago.
     ///
-    /// Requests are counted on completion, so timeouts from the higher share are still arriving and
-    /// would skew a comparison.
+    /// Requests are counted when they complete. During this minute, requests sent before the step
+    /// back may still time out, which would skew a comparison.
     pub(crate) fn is_after_step_back(&self) -> bool {
         self.rollout.stepped_back_from.is_some() && self.elapsed < MINUTE
     }

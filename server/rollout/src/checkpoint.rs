@@ -27,16 +27,17 @@ pub fn cause_to_wire(cause: Cause) -> RolloutCause {
 
 /// Returns the checkpoint stored with the rollout's last move.
 ///
-/// Before the first move, it only contains state inherited from a previous bake. A checkpoint that
-/// can't be decoded is treated as empty, which restarts the step's analysis.
+/// Before the first move, the checkpoint only contains state inherited from an earlier bake. If
+/// decoding fails, the checkpoint is treated as empty and the step's analysis starts over.
 pub fn stored_checkpoint(rollout: &Rollout) -> RolloutCheckpoint {
     let stored = RolloutCheckpoint::decode(rollout.checkpoint.clone()).unwrap_or_default();
     if stored.rollout_id == rollout.id.0 {
         return stored;
     }
 
-    // A bake inherits what earlier bakes learned about the service and the old release, but not
-    // their evidence, since its thresholds may differ.
+    // The checkpoint belongs to an earlier bake. Keep what that bake learned about the service and
+    // the old release. Discard the signals' evidence, since the new bake may use different
+    // thresholds.
     let services = stored
         .services
         .into_iter()
@@ -63,8 +64,8 @@ pub fn is_for_current_step(checkpoint: &RolloutCheckpoint, rollout: &Rollout) ->
 
 /// Returns whether the rollout can detect service-wide degradation, which requires a baseline.
 pub fn monitors_service(checkpoint: &RolloutCheckpoint) -> bool {
-    // Check the bake's verdict too. A step's verdict is empty until its first interval completes,
-    // so it wouldn't show that the `service` signal is being skipped.
+    // The current step's verdict is empty until the first interval completes, so it may not show
+    // that the `service` signal is being skipped. Check the bake's verdict too.
     checkpoint.services.iter().any(|service| {
         let mut verdicts = service.analysis.iter().chain(&service.bake);
         verdicts.all(|verdict| service_skip_reason(verdict).is_none())

@@ -8,7 +8,8 @@ use crate::step::{LONG_WINDOW, MINUTE};
 /// Fraction of normal traffic below which an interval counts as idle.
 const TRAFFIC_FRACTION_MIN: f64 = 0.25;
 
-/// Number of expected requests at which a gap in traffic is no longer considered random.
+/// Traffic is considered to have stopped once a gap would normally have contained this many
+/// requests. Shorter gaps can happen by chance.
 const MISSING_REQUESTS_MIN: f64 = 10.0;
 
 /// One service's step timer.
@@ -36,8 +37,8 @@ pub(crate) struct Clock {
     /// How far the latest interval advanced the timer: 0 if idle, and more than 1 after a burst.
     #[prost(uint32, tag = "7")]
     pub(crate) added: u32,
-    /// The number of this step's counted intervals that the current leader observed. Only those
-    /// intervals are in its sliding windows.
+    /// How many of the `counted` intervals the current leader observed. The sliding windows contain
+    /// no data from earlier leaders.
     #[prost(uint32, tag = "8")]
     pub(crate) seen: u32,
     /// Counted intervals since the canary warmed up.
@@ -91,9 +92,10 @@ impl Clock {
             return 0;
         }
 
-        // Credit a burst with as many intervals as its requests would normally take, making up for
-        // at most a minute of preceding idle time. Without this, steps on a bursty service would
-        // take many times longer than planned.
+        // A burst of requests can make up for the idle intervals just before it. Advance the timer
+        // by the number of intervals that this many requests would normally take, recovering at
+        // most a minute of idle time. Otherwise, steps on a bursty service would take many times
+        // longer than planned.
         let baseline = std::mem::replace(&mut self.baseline_requests, self.mean_requests);
         let covered = if baseline > 0.0 {
             (requests as f64 / baseline).round() as u32

@@ -1,7 +1,7 @@
 //! Schedules analysis intervals for all rollouts and turns the resulting decisions into commands.
 //!
-//! Every command carries a checkpoint. One is proposed for each move, whenever important state
-//! changes, and at least once a minute, so a new leader loses little progress.
+//! Every command carries a checkpoint, so that a new leader loses little progress. The controller
+//! proposes a command for each move, whenever important state changes, and at least once a minute.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -101,8 +101,8 @@ impl Controller {
             }
         }
 
-        // A shipped rollout and its successor share a service. Polling it twice would double-count
-        // its traffic.
+        // A service is listed twice if a new rollout started while the previous rollout is still
+        // being monitored. Polling the service twice would double-count its traffic.
         services.sort_unstable();
         services.dedup();
         services
@@ -329,9 +329,11 @@ fn should_propose_now(rollout: &Rollout, next_move: Move, finding: &Finding) -> 
     }
 }
 
-/// Adds a teardown to `decisions` for each remaining control.
+/// Adds a teardown to `decisions` for each remaining control, skipping controls that may be running
+/// a new build.
 ///
-/// Once none remain, returns `Move::EndTeardown` with a warning about any that were skipped.
+/// When there is nothing left to tear down, returns `Move::EndTeardown` and a warning that lists
+/// any skipped controls.
 fn tear_down(
     registry: &Registry,
     rollout: &Rollout,
@@ -344,7 +346,8 @@ fn tear_down(
             continue;
         };
 
-        // A newer group that reuses a control's name is a different release.
+        // Ignore groups created after the rollout started. Such a group is a different release,
+        // even if it reuses a control's name.
         let controls = canary
             .controls
             .iter()

@@ -13,7 +13,8 @@ use trimtab_registry::name::{GroupName, InstanceId};
 use crate::sides::{Side, Sides};
 use crate::statistics::tally::{Segment, Tally};
 
-/// One statement in a verdict. Rates range from 0 to 1, and durations are in intervals.
+/// An observation supporting a verdict. Rates range from 0 to 1, and durations are counts of
+/// analysis intervals.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Finding {
     Errors(Errors),
@@ -53,7 +54,7 @@ pub enum Finding {
         signal: &'static str,
     },
     SuggestDrain(InstanceId),
-    /// A finding from a previous leader, of which the checkpoint only kept the text.
+    /// A previous leader's finding. Checkpoints only store a finding's text.
     Stored(String),
 }
 
@@ -185,7 +186,8 @@ pub enum Response {
     NotSampled(Vec<String>),
 }
 
-/// Service-wide findings, covering both releases. `share` is the canary's, in basis points.
+/// Service-wide findings, covering both releases. `share` is the canary's traffic share, in basis
+/// points.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Service {
     WorseThanBaseline { share: u32, metric: Metric },
@@ -240,7 +242,8 @@ pub enum NoData {
     NoInFlightReports,
     NoSizeReports,
     NoLatencyReports,
-    /// Outgoing requests aren't reported. The inner value says why they can't be scraped either.
+    /// At least one release doesn't report its outgoing requests. The inner value says why instance
+    /// metrics can't supply the counts either.
     NoOutgoingReports(Box<NoData>),
     /// The release without `--metrics`, or `None` if both lack it.
     NoMetrics(Option<Side>),

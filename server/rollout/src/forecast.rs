@@ -15,7 +15,8 @@ use crate::step::{self, SETTLING, Step};
 /// The number of recent minutes over which the request rate is averaged.
 const RATE_MINUTES: usize = 5;
 
-/// Canary-to-control ratio of per-instance load above which load alone may slow the canary down.
+/// The forecast warns if a canary instance would carry more than this many times a control
+/// instance's load. The extra load alone could make the canary slower.
 const LOAD_RATIO_MAX: f64 = 1.25;
 
 /// What to expect from a bake, as human-readable messages without final periods.

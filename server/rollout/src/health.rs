@@ -36,13 +36,14 @@ use crate::step::{MINUTE, Phase, SETTLING, interval_seconds};
 /// Threshold for the service-wide error rate, relative to the baseline.
 const SERVICE_ERROR_THRESHOLD: Threshold = Threshold::new(2.0, 0.01);
 
-/// A quarter of a minute, in intervals.
+/// The number of analysis intervals in a quarter of a minute.
 ///
 /// A service is degraded if it exceeds a threshold in every quarter of the last minute, or in each
 /// of the last three minutes.
 const QUARTER: u32 = MINUTE / 4;
 
-/// Number of quarters in which a release needs traffic for that minute to be evaluated.
+/// A release's last minute is only evaluated if the release had traffic in at least this many of
+/// the minute's four quarters.
 const QUARTERS_MIN: usize = 3;
 
 /// How far back the analysis looks when the canary has all traffic.
@@ -71,8 +72,8 @@ pub(crate) struct State {
     baseline: Baseline,
     #[prost(message, required, tag = "2")]
     successes: Successes,
-    /// The control's fault rate when it was last found worse, excluding routine client errors and
-    /// redirects.
+    /// The control's fault rate as of the last time the control was worse than the canary. Excludes
+    /// routine client errors and redirects.
     #[prost(double, tag = "4")]
     control_faults: f64,
     /// Set while the control has more unsuccessful requests than the canary.
@@ -81,13 +82,14 @@ pub(crate) struct State {
     /// Recent unsuccessful requests across both releases.
     #[prost(message, required, tag = "6")]
     recent_unsuccessful: Tally,
-    /// After a step back, the value that `recent_unsuccessful` had just before it.
+    /// The value of `recent_unsuccessful` just before a recent step back, if there was one.
     #[prost(message, optional, tag = "7")]
     before_step_back: Option<Tally>,
     /// The interval length that `successes` was measured with.
     #[prost(uint32, tag = "8")]
     interval_seconds: u32,
-    /// Service-wide errors since the step started, or since an outage in the baseline ended.
+    /// Service-wide errors since the step started. If the baseline was recorded during an outage,
+    /// the count restarts when the service recovers.
     #[prost(message, required, tag = "9")]
     step_failures: Tally,
 }
@@ -122,9 +124,9 @@ impl Health {
             ..State::default()
         });
 
-        // A rollout learns the normal success rate from its first requests. A bake can't, because
-        // its canary may already be causing harm. It uses the history instead, unless an earlier
-        // bake measured the rate with the same interval length.
+        // A rollout learns the normal success rate from its first requests. When a bake starts, the
+        // canary may already be causing harm, so take the rate from the traffic history instead. If
+        // an earlier bake measured the rate with the same interval length, keep that measurement.
         if plan.is_bake && state.interval_seconds != seconds {
             state.successes = Successes::from_history(before, seconds);
         }
@@ -181,8 +183,9 @@ impl Health {
             failures.all - outliers.outlier_tally(failures) - unreachable
         });
         let unsuccessful = Sides::from_fn(|side| {
-            // Count requests when they start. After a shift, a release's errors are reported
-            // right away, but its successful streams only when they complete.
+            // Add the change in in-flight requests, so that requests count when they start. Errors
+            // are reported immediately, but successful streams are only reported on completion,
+            // which would skew the rate after a shift.
             let mut faults = faults(side, Fault::Unsuccessful, &self.settings.successes);
             let opened = interval.sides[side].opened.round();
             faults.all.requests = (faults.all.requests + opened).max(faults.all.total);
@@ -233,8 +236,8 @@ impl Health {
 
     /// Updates the checkpointed state after an interval has been added to the window.
     fn update_state(&mut self, context: &Context<'_>) {
-        // An outage that just started barely affects the one-minute average, so use the last
-        // quarter if it's worse.
+        // An outage that just started barely affects the one-minute average. Use the last
+        // quarter-minute instead if its rate is higher.
         let [minute, quarter] = [MINUTE, QUARTER].map(|count| self.sum_unsuccessful(count));
         self.state.recent_unsuccessful = if quarter.mean() > minute.mean() {
             quarter
@@ -264,8 +267,8 @@ impl Health {
     fn is_baseline_period(&self, context: &Context<'_>) -> bool {
         let step = context.step;
         if context.rollout.is_bake() {
-            // A bake at its starting share is the deploy's only chance to observe the control, so
-            // treat it like a rollout's first step.
+            // A bake has no earlier, smaller step in which to observe the control. Record the
+            // baseline at the bake's starting share instead.
             return context.rollout.is_at_starting_share() && step.phase == Phase::Bake;
         }
 
@@ -287,8 +290,9 @@ impl Health {
     fn assess_bake(&self, context: &Context<'_>) -> Option<Assessment> {
         let mut values = self.sum_last(MINUTE);
         if context.step.relies_on_baseline {
-            // With no control, this is the only check that covers errors over the whole bake.
-            // Latency still uses the last minute, to allow for warm-up.
+            // This bake isn't compared with a control, so no other check covers errors over the
+            // whole bake. Use the whole bake's error rate if it's higher than the last minute's.
+            // Latency always uses the last minute, to allow for warm-up.
             if self.state.step_failures.mean() > values.failures.mean() {
                 values.failures = self.state.step_failures;
             }
@@ -362,8 +366,8 @@ impl Health {
     /// Returns the release that exceeded the baseline thresholds throughout the last minute,
     /// provided the other release had traffic and stayed within them.
     pub(crate) fn only_degraded_side(&self, context: &Context<'_>) -> Option<Side> {
-        // The first minute after a step back includes requests sent at the old weights, so wait
-        // until it has left the window.
+        // The first minute after a step back includes requests sent at the old weights. Wait two
+        // minutes, so that the one-minute window no longer contains them.
         let is_comparable =
             context.rollout.stepped_back_from.is_none() || context.elapsed >= 2 * MINUTE;
         if !is_comparable {
@@ -386,7 +390,8 @@ impl Health {
             .then_some(side)
     }
 
-    /// Returns whether only the control recently exceeded the thresholds, significantly or not.
+    /// Returns whether the control recently exceeded the baseline thresholds while the canary
+    /// didn't. The excess doesn't have to be statistically significant.
     pub(crate) fn is_canary_unaffected(&self) -> bool {
         let exceeds_threshold = |side: Side| {
             [MINUTE, SETTLING].into_iter().any(|count| {
@@ -463,7 +468,8 @@ impl Health {
         })
     }
 
-    /// Compares `values` with the baseline, which appears as the control in the returned metrics.
+    /// Compares `values` with the baseline. In the returned metrics, the `control` field holds the
+    /// baseline value.
     fn compare_with_baseline(&self, values: Values) -> Vec<Metric> {
         let baseline = &self.state.baseline;
         let compare =
@@ -516,8 +522,8 @@ impl Health {
         Values::sum(self.window.last(count).map(|period| period.all))
     }
 
-    /// Returns whether a release had a problem throughout the last minute, which rules out brief
-    /// stalls and stragglers from an earlier step.
+    /// Returns whether a release had a problem throughout the last minute. Requiring a full minute
+    /// filters out brief stalls and slow requests left over from an earlier step.
     fn persists_for_a_minute(&self, side: Side, has_problem: impl Fn(Values) -> bool) -> bool {
         let quarters = (0..MINUTE).step_by(QUARTER as usize).map(move |start| {
             let periods = self.window.last(start + QUARTER).skip(start as usize);

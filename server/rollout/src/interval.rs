@@ -64,10 +64,11 @@ pub(crate) struct Sample {
     pub(crate) coverage: f64,
     /// Cold-start errors that were removed from the counts. They remain in `table`.
     pub(crate) cold_start_failures: u64,
-    /// Net increase in in-flight requests.
+    /// Net increase in in-flight requests during the interval.
     ///
-    /// Requests are reported on completion, so without this correction, long streams would reflect
-    /// the old weights for minutes after a shift.
+    /// Adding this to the completed requests gives the number of requests started. Completions
+    /// alone would reflect the old weights for minutes after a shift if the service has long
+    /// streams.
     pub(crate) opened: f64,
 }
 
@@ -156,8 +157,8 @@ impl Interval {
 impl Sample {
     /// Adds the requests scraped from an instance.
     pub(crate) fn add_served(&mut self, instance: &InstanceId, requests: &Table) {
-        // An exporter's "3xx" label mixes redirects with 304, which is a success. Since they can't
-        // be separated, treat them all as 304.
+        // An exporter's "3xx" label covers both redirects and 304 responses, which are successes.
+        // The two can't be separated, so count every "3xx" response as a 304.
         let mut requests = requests.clone();
         requests.retain(|_, row| {
             if row.status == Status::REDIRECT {
@@ -205,8 +206,8 @@ impl Sample {
             return faults;
         }
 
-        // Methods aren't reported per instance, so spread the excluded rows proportionally across
-        // all instances.
+        // Per-instance counts have no method breakdown, so it's unknown which instances served the
+        // excluded requests. Reduce every instance's counts by the same proportion.
         let kept_faults = faults.all.total / all.total.max(1.0);
         let kept_requests = faults.all.requests / all.requests.max(1.0);
         for (id, load) in &self.instances {

@@ -85,7 +85,7 @@ impl<'a> MessageFormatter<'a> {
             }
             Finding::NoReadyInstance => format!("{name} has no ready instances"),
             Finding::BelowShare { served, expected } => format!(
-                "{name} served {}, but its share predicts {expected:.0}. Check for hung or \
+                "{name} served {}, but should have served about {expected:.0}. Check for hung or \
                  uncounted requests, unreachable instances and callers with a stale route",
                 pluralize(served.round(), "request"),
             ),

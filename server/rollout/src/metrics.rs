@@ -31,14 +31,16 @@ use crate::interval::{Interval, Origin, Sample, groups};
 use crate::sides::{Side, Sides};
 use crate::step::{MINUTE, Step};
 
-/// Load reports are used if they cover this fraction of served requests, or average
-/// `REPORTED_REQUESTS_MIN` requests per interval, which is enough for a default bake.
+/// Minimum fraction of served requests that load reports must cover. Below this, instance metrics
+/// are used instead. The exception is when reports still average `REPORTED_REQUESTS_MIN` requests
+/// per interval, which is enough for a default bake.
 ///
-/// They're preferred over instance metrics because callers see errors that servers can't.
+/// Load reports are preferred because callers see errors that servers can't.
 const REPORTED_FRACTION_MIN: f64 = 0.25;
 const REPORTED_REQUESTS_MIN: f64 = 10.0;
 
-/// Number of tracked instances at which metrics from departed instances are discarded.
+/// Once this many instances are tracked, metrics are discarded for any instance that is no longer
+/// being scraped.
 const TRACKED_INSTANCES_MAX: usize = 4 * INSTANCES_MAX;
 
 /// An instance that is due for a scrape. The instance isn't scheduled again until the result is
@@ -184,8 +186,8 @@ impl Metrics {
 
     /// Completes an interval, substituting scraped counts if callers report too little traffic.
     ///
-    /// The two sources are never summed. `has_started` is whether all callers use this step's
-    /// weights, and `seconds` is the interval's length.
+    /// Scraped and reported counts are never added together. `has_started` is whether all callers
+    /// use this step's weights, and `seconds` is the interval's length.
     pub(crate) fn end_interval(
         &mut self,
         interval: &mut Interval,
@@ -225,11 +227,11 @@ impl Metrics {
         self.use_served_if_unreported(interval, served);
     }
 
-    /// Substitutes the `served` counts if the last minute's load reports lacked traffic or method
-    /// names.
+    /// Replaces the interval's reported counts with the scraped counts in `served`, if the last
+    /// minute's load reports had too few requests or lacked method names.
     fn use_served_if_unreported(&self, interval: &mut Interval, mut served: Sides<Sample>) {
-        // A new canary may not export request metrics until its first request, so it only has to
-        // respond to scrapes. The control must export them.
+        // Require request metrics from the control, but only a successful scrape from the canary. A
+        // new canary may not export request metrics until it has served a request.
         let any_instance = |side, is_usable: fn(&InstanceScrapes) -> bool| {
             self.instances
                 .values()
@@ -277,7 +279,7 @@ impl Metrics {
 
     /// Sums the last minute's traffic, omitting the oldest `skipped` intervals.
     ///
-    /// The share is still the maximum over the whole minute.
+    /// The returned `share` is the maximum over the whole minute, including the omitted intervals.
     fn sum_traffic(&self, skipped: usize) -> Sides<Traffic> {
         Sides::from_fn(|side| {
             let mut sum = Traffic::default();

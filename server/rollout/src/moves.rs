@@ -1,13 +1,13 @@
 //! The decision table, which maps signal results to a rollout's next move.
 //!
-//! The first matching row wins. The table provides two guarantees, which the simulations check
-//! after every move:
+//! Each row is a function, and the first matching row wins. The table provides two guarantees,
+//! which the simulations check after every move:
 //!
 //! - Traffic never shifts to a release that is currently known to be worse. If both releases have
-//!   problems, the control's takes precedence.
-//! - A canary that is known to be worse is rolled back, and a suspected one is never held above its
-//!   first step. This doesn't apply if row 1 matches, [`restrict`] blocks the move, or the release
-//!   has already shipped.
+//!   problems, the priority is to avoid shifting traffic to the control.
+//! - A canary that is known to be worse is rolled back, and a suspected canary is never held above
+//!   its first step. The exceptions are when the control is worse (row 1), when [`restrict`] blocks
+//!   the move, and when the release has already shipped.
 
 use trimtab_load::causes::{LikelyCause, RecentChange};
 use trimtab_proto::internal::v1::RolloutCheckpoint;
@@ -30,9 +30,10 @@ pub(crate) struct Findings {
     pub(crate) signals: Vec<(Classification, Reason)>,
     /// Set if the control is the worse release, which makes a rollback unsafe.
     pub(crate) worse_control: Option<Reason>,
-    /// The release that exceeds the baseline thresholds, if only one does.
+    /// The release that exceeds the baseline thresholds, or `None` if both or neither do.
     pub(crate) only_degraded_side: Option<Side>,
-    /// Whether the control exceeds the thresholds with no sign that the canary does.
+    /// Whether the control exceeds the baseline thresholds and the canary appears to be within
+    /// them.
     pub(crate) is_canary_unaffected: bool,
 }
 
@@ -44,7 +45,7 @@ pub(crate) struct Dependency {
     pub(crate) change: Option<RecentChange>,
 }
 
-/// Inputs to the decision table. Durations are in intervals.
+/// Inputs to the decision table. Durations are counts of analysis intervals.
 pub(crate) struct Inputs<'a> {
     pub(crate) rollout: &'a Rollout,
     /// The current step, or `None` before the first step.
@@ -75,7 +76,8 @@ pub(crate) struct Inputs<'a> {
 pub(crate) enum Action {
     /// Keep running the step, which is healthy but not finished.
     Run,
-    /// Wait, and hold the rollout after this many intervals beyond the step's planned duration.
+    /// Wait at this step. The rollout is held if it's still waiting this many intervals after the
+    /// step's planned end.
     Wait(u32),
     Hold,
     Advance,
@@ -136,7 +138,8 @@ fn control_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     Some((Action::Return, control.and(Clause::StepBackUndone)))
 }
 
-/// Completes a trial rollback after one minute, unless row 1 has undone it.
+/// Completes a rollback after the control has been tested at the first step for a minute. If the
+/// control turns out to be worse, row 1 matches first and cancels the trial.
 fn rollback_is_on_trial(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let checkpoint = inputs.checkpoint;
     let is_on_trial =
@@ -158,7 +161,7 @@ fn rollback_is_on_trial(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
 
 /// Row 2: roll back if a count signal, such as the error rate, has failed.
 ///
-/// At 100%, step back instead, so that there is a control to compare against.
+/// At 100%, the control has no traffic to compare against, so step back instead.
 fn canary_is_worse_in_count(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     // Unlike `Inputs::find`, include services whose control is causing the degradation.
     let worse = inputs
@@ -175,8 +178,8 @@ fn canary_is_worse_in_count(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
 
 /// Row 3: an average such as latency has regressed, possibly because of load or a cold start.
 ///
-/// If load may be the cause, step back to even it out. Otherwise, give the canary a few minutes to
-/// warm up before rolling back.
+/// If load may be the cause, step back so that both releases carry similar load. Otherwise, give
+/// the canary a few minutes to warm up before rolling back.
 fn canary_is_worse_in_mean(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     if let Some(worse) = inputs.find(Classification::WorseUnderLoad) {
         return Some((Action::StepBack, worse));
@@ -204,8 +207,9 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         ));
     }
 
-    // Once a shipped release has stepped back, only continue down to the bake share if the canary
-    // alone is degraded. Otherwise, there is no evidence that the control would do better.
+    // A shipped release may already have stepped back from 100%. Only step back further, to the
+    // bake share, if the canary is degraded and the control isn't. In any other case, there is no
+    // evidence that the control would do better.
     let is_only_canary_degraded = inputs
         .services
         .iter()
@@ -213,8 +217,9 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     let is_control_untested =
         inputs.is_above_repeated_bake() && !rollout.has_all_traffic() && !is_only_canary_degraded;
 
-    // At low traffic, a broken control degrades the service long before it's provably worse than
-    // the canary. Stepping back would leave the canary too little traffic to ever prove it.
+    // Don't step back if only the control looks degraded. At low traffic, a broken control degrades
+    // the service long before the difference from the canary is significant. After a step back, the
+    // canary would have too little traffic to ever show that the control is worse.
     let may_be_control_only = inputs
         .services
         .iter()
@@ -230,8 +235,8 @@ fn service_is_worse(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
         return Some((Action::Wait(WAIT_MAX), worse.and(clause)));
     }
 
-    // A dependency that started failing after its own change is a likelier cause than the canary.
-    // Give it some time to recover, unless only the canary is degraded.
+    // If a dependency was changed and then started failing, it's a likelier cause than the canary.
+    // Give the dependency time to recover, unless only the canary is degraded.
     let has_dependency_changed = inputs
         .dependency
         .is_some_and(|dependency| dependency.change.is_some());
@@ -284,7 +289,8 @@ fn canary_is_suspected(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
     Some((action, suspicion))
 }
 
-/// Holds a bake above 50% that has no baseline, since waiting won't produce one.
+/// Holds a bake above 50% that has no baseline. A baseline can't be recorded at that share, so
+/// waiting wouldn't help.
 ///
 /// The bake runs for a minute first, so that an outage isn't reported as missing data.
 fn baseline_is_missing(inputs: &Inputs<'_>) -> Option<ActionWithReason> {
@@ -382,8 +388,9 @@ fn restrict(inputs: &Inputs<'_>, (action, reason): ActionWithReason) -> ActionWi
         Action::Hold
     };
 
-    // A control that has lost capacity may fail more requests than the canary, so test it at the
-    // first step before rolling back. Paused rollouts skip the trial, which would end the pause.
+    // A control that has lost capacity may fail more requests than the canary. Before rolling back,
+    // test the control by returning to the first step. Skip this trial if the rollout is paused,
+    // because changing step would end the pause.
     let needs_trial = action == Action::RollBack
         && !inputs.has_control_capacity
         && reason.cause != Cause::CanaryGone
@@ -430,8 +437,8 @@ impl Findings {
 impl Inputs<'_> {
     /// Returns the reason given by the first signal with this classification.
     ///
-    /// Skips services that are degraded only by their control, since waiting would prolong the
-    /// problem.
+    /// Skips a service if its control alone is degrading it. That service's signals would make the
+    /// rollout wait, leaving traffic on the broken control.
     pub(crate) fn find(&self, classification: Classification) -> Option<Reason> {
         self.services
             .iter()
@@ -453,8 +460,8 @@ impl Inputs<'_> {
         self.rollout.stepped_back_from.is_some()
     }
 
-    /// Returns whether a shipped release is still above the bake share, to which it must return for
-    /// a fair comparison with the control.
+    /// Returns whether a shipped release has more traffic than it had during the bake. It can only
+    /// be compared fairly with the control after stepping back to the bake share.
     fn is_above_repeated_bake(&self) -> bool {
         self.rollout.has_shipped && self.phase() > Some(Phase::Bake)
     }

@@ -2,10 +2,10 @@
 //!
 //! Most signals are one of two kinds:
 //!
-//! - *Counts*, such as errors and restarts, accumulate evidence across steps and fail as soon as it
-//!   reaches [`EVIDENCE_THRESHOLD`].
-//! - *Means*, such as latency and CPU time, are compared over a sliding window using the sign test,
-//!   with an allowance for warm-up.
+//! - *Count signals*, such as errors and restarts, accumulate statistical evidence across steps.
+//!   They fail as soon as the evidence reaches [`EVIDENCE_THRESHOLD`].
+//! - *Mean signals*, such as latency and CPU time, compare averages over a sliding window using the
+//!   sign test. They give the canary time to warm up.
 //!
 //! To add a signal, add an entry to [`SIGNALS`] and implement its data source in `signals/`.
 
@@ -35,7 +35,8 @@ use crate::assessment::{Assessment, Context};
 use crate::interval::{Interval, Origin};
 use crate::settings::Settings;
 
-/// All signals, in display order. When two are equally severe, the first provides the message.
+/// All signals, in display order. If two signals have equally severe results, the rollout reports
+/// the earlier signal's message.
 #[rustfmt::skip]
 pub(crate) const SIGNALS: &[Signal] = &[
     Signal {
@@ -106,7 +107,7 @@ pub(crate) const SIGNALS: &[Signal] = &[
         name: "resource-growth",
         compares: "growth in open files, threads and memory (requires --metrics)",
         threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
-        exception: "a third higher for memory; at the end of the bake",
+        exception: "one-third higher for memory; at the end of the bake",
         source: Source::Means(resources::growth, Schedule::AtEndOfBake),
     },
     Signal {
@@ -152,7 +153,8 @@ const RESPONSE_SIZE: &str = "response-size";
 const COUNTERS: &str = "counters";
 const QUERIES: &str = "queries";
 
-/// The e-value at which a count signal fails. Its reciprocal bounds the false rollback probability.
+/// A count signal fails when its evidence (an e-value) reaches this level. The probability of
+/// rolling back a healthy canary is then at most 1 divided by this value.
 pub(crate) const EVIDENCE_THRESHOLD: f64 = 100.0;
 
 /// An entry in [`SIGNALS`].
@@ -168,9 +170,10 @@ pub(crate) struct Signal {
     pub(crate) source: Source,
 }
 
-/// A signal's data source, which determines how it's evaluated.
+/// A signal's data source, which determines how the signal is evaluated.
 ///
-/// Count signals share one false rollback budget, so their weights must add up to 1.
+/// The allowed probability of a false rollback is divided among the count signals. Each weight is a
+/// signal's fraction of that budget, so the weights must add up to 1.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Source {
     Counts(Fault, Weights),
@@ -182,7 +185,8 @@ pub(crate) enum Source {
     Means(ObserveFn, Schedule),
     Queries,
     Requests,
-    /// The baseline comparison, which `Health` performs because the decision table also needs it.
+    /// Compares the whole service with its baseline. `Health` performs this comparison, because the
+    /// decision table needs the results too.
     Baseline,
 }
 
@@ -233,8 +237,8 @@ impl Signal {
     pub(crate) fn works_without_control(&self, plan: &Plan) -> bool {
         match self.source {
             Source::Restarts(_) | Source::Baseline => true,
-            // A bake must not pass without traffic. A shipped rollout has already passed and is
-            // only being monitored, so a lack of traffic doesn't matter.
+            // At 100%, only bakes check for traffic, because a bake must not pass without any. A
+            // shipped rollout has already passed and is only being monitored.
             Source::Requests => plan.is_bake,
             _ => false,
         }

@@ -10,7 +10,7 @@ const INTERVAL_SECONDS_MAX: u32 = 5;
 /// Intervals per minute. If a plan uses shorter intervals, all windows shrink proportionally.
 pub(crate) const MINUTE: u32 = 60 / INTERVAL_SECONDS_MAX;
 
-/// How long a regressed mean is given to show improvement.
+/// How long the canary has to improve after a regression in an average, such as latency.
 pub(crate) const TREND: u32 = 2 * MINUTE;
 
 /// How long a condition must persist before a rollout acts on it without statistical proof.
@@ -19,7 +19,8 @@ pub(crate) const SETTLING: u32 = 3 * MINUTE;
 /// The window for comparing means, instances and restarts.
 pub(crate) const LONG_WINDOW: u32 = 5 * MINUTE;
 
-/// Per-interval decay factor that gives a sum a memory of about one [`LONG_WINDOW`].
+/// Per-interval decay factor. A sum that decays at this rate mostly reflects the last
+/// [`LONG_WINDOW`].
 pub(crate) const DECAY: f64 = 1.0 - 1.0 / LONG_WINDOW as f64;
 
 /// Maximum time that a step waits for a service to recover or a mean to improve.
@@ -70,8 +71,8 @@ impl Step {
             _ => (Phase::FullTraffic, 2 * plan.step_seconds),
         };
 
-        // A bake's duration applies to its starting share. Lower steps are only used after a step
-        // back, and are capped at the default bake duration.
+        // A standalone bake runs at its plan's last step, for the requested duration. It only
+        // reaches the lower steps by stepping back, and those last no longer than a default bake.
         let is_starting_share = plan.is_bake && index as usize + 1 == plan.steps.len();
         let seconds = if is_starting_share {
             plan.bake_seconds
@@ -110,8 +111,7 @@ pub fn short_interval_warning(plan: &Plan) -> Option<String> {
     };
     (interval_seconds(plan) < INTERVAL_SECONDS_MAX).then(|| {
         format!(
-            "{cause}, so analysis windows shrink (one minute becomes {}) and the release has \
-             less time to warm up",
+            "{cause}; one-minute analysis windows are shortened to {}, leaving less warm-up time",
             describe_time(plan, MINUTE)
         )
     })

@@ -4,7 +4,8 @@ use crate::clock::Clock;
 use crate::sides::Sides;
 use crate::step::TREND;
 
-/// A canary is still warming up if it improved by more than 10% from one [`TREND`] to the next.
+/// A canary is still warming up if it improved by more than 10% relative to the control from one
+/// [`TREND`] period to the next.
 const IMPROVEMENT_RATIO: f64 = 0.9;
 
 /// Returns whether the canary has been warm for two [`TREND`] periods without improving.

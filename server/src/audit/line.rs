@@ -43,8 +43,8 @@ pub(super) struct Line {
     /// The new routing rules.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     rules: Vec<String>,
-    /// The client that requested the change. For an instance that was removed automatically, this
-    /// is the client that registered it.
+    /// The client that requested the change. If an instance was removed automatically, this field
+    /// names the client that registered the instance.
     identity: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     actor: String,
@@ -75,7 +75,8 @@ impl Line {
     pub(super) fn route(change: &RouteChange, cluster: u64) -> Line {
         let kind = convert::change(change).kind().as_str_name();
 
-        // Changes with a subject affect a single group or instance, so the route is omitted.
+        // `subject` is set when a change affects a single group or instance. The line for such a
+        // change omits the route's weights and rules.
         let mut weights = BTreeMap::new();
         let mut rules = Vec::new();
         if change.subject.is_none() {

@@ -23,7 +23,7 @@ pub(crate) struct ClientRequest {
     pub(crate) address: SocketAddr,
 }
 
-/// Repeats of a request since it was last logged.
+/// Tracks how many times a request has been repeated since its last audit line.
 #[derive(Debug)]
 struct Aggregate {
     interval_start: Instant,
@@ -97,8 +97,9 @@ impl RequestAggregator {
     }
 }
 
-/// Maximum number of instance lines per identity in each [`LINE_INTERVAL`], sized for the largest
-/// possible service. Without a limit, one service could fill the disk and hide later changes.
+/// Maximum number of instance events logged per identity in each [`LINE_INTERVAL`], which is enough
+/// for the largest possible service. Without a limit, one service could fill the disk and prevent
+/// later changes from being logged.
 const INSTANCE_LINES_MAX: u32 = 20_000;
 
 /// Counts instance lines per identity in the current interval.

@@ -31,13 +31,13 @@ pub(crate) const REPLICA: &str = "replica";
 /// Window over which forced disconnects are spread, to avoid a reconnect storm.
 const DISCONNECT_JITTER_SECS: u64 = 5;
 
-/// Bounds on the maximum connection age for a certificate that's overdue for renewal. Within these
-/// bounds, the age is 1% of the certificate's lifetime.
+/// A client whose certificate is overdue for renewal must reconnect within 1% of the certificate's
+/// lifetime. That interval is clamped to these bounds.
 const RECONNECT_SECS_MIN: u64 = 10;
 const RECONNECT_SECS_MAX: u64 = 3_600;
 
-/// Maximum number of uses recorded per connection, since one process can register thousands of
-/// instances.
+/// Maximum number of callers and instances recorded as using a connection. The list is capped
+/// because one process can register thousands of instances.
 const USES_MAX: usize = 4;
 
 /// A connected client and its authentication state, attached to every request as an extension.
@@ -56,7 +56,8 @@ pub struct ClientConnection {
     user_roles: Option<Box<RoleMapping>>,
     /// Whether this value represents the user behind a single proxied request.
     pub(crate) is_user: bool,
-    /// The client's source, if it's listed in `--deployer-sources`.
+    /// The source name from the client's `source/NAME` role, if `--deployer-sources` lists that
+    /// name.
     pub(crate) deployer_source: Option<SourceName>,
     /// When the connection was accepted. All times in this struct are Unix seconds.
     accepted_at: u64,
@@ -190,8 +191,8 @@ impl ClientConnection {
         }
     }
 
-    /// Qualifies a client-chosen ID or name with the client's identity, so that it can't collide
-    /// with one chosen by another identity.
+    /// Appends the client's identity to an ID or name that the client chose. This prevents
+    /// collisions when two identities choose the same name.
     pub fn qualified_id(&self, name: &str) -> String {
         self.with_owner(sanitize_client_name(name))
     }
@@ -205,8 +206,8 @@ impl ClientConnection {
         }
     }
 
-    /// Returns the release that a caller claims to belong to, falling back to the service in its
-    /// certificate.
+    /// Parses `claimed`, the release that a caller says it belongs to. If `claimed` is empty or
+    /// invalid, returns the service named in the caller's certificate.
     pub fn part_of(&self, claimed: &str) -> Option<CallerService> {
         claimed.parse().ok().or_else(|| match &self.subject {
             Subject::Role(Role::Service(service)) => service.parse().ok(),
@@ -228,8 +229,8 @@ impl ClientConnection {
         }
     }
 
-    /// Returns whether the client may report traffic for the Pods behind it. Plaintext clients
-    /// always may.
+    /// Returns whether the client is a gateway, which may report traffic for the Pods behind it.
+    /// All plaintext clients count as gateways.
     pub fn is_gateway(&self) -> bool {
         match &self.subject {
             Subject::Role(Role::Reader(Some(name))) => name.starts_with("gateway."),
@@ -312,15 +313,15 @@ impl ClientConnection {
         *self.served_certificate.lock() = served_certificate;
     }
 
-    /// Returns whether the client connected with a certificate that was already due for renewal,
-    /// which implies that it doesn't have a newer one.
+    /// Returns whether the client's certificate was already due for renewal when the client
+    /// connected. If so, the client has no newer certificate to present.
     pub fn is_renewal_due(&self) -> bool {
         let certificate = self.certificate.as_ref();
         certificate.is_some_and(|certificate| self.accepted_at >= certificate.renewal_due())
     }
 
-    /// Returns when the client's CA expires, if that CA is being retired and the certificate would
-    /// outlast it.
+    /// Returns the expiry time of the CA that issued the client's certificate. Returns `None`
+    /// unless that CA is being retired and expires before the certificate does.
     pub fn retiring_ca_expiry(&self, loaded: &LoadedCredentials) -> Option<u64> {
         let expiry = loaded.retiring_ca_expiry(self.ca.as_ref()?)?;
         (expiry < self.certificate.as_ref()?.not_after).then_some(expiry)
@@ -350,8 +351,8 @@ impl ClientConnection {
             return Ok(());
         }
 
-        // A connection's certificate can't change, so force a reconnect in case the client has
-        // since been given the right one.
+        // The client may have been issued the right certificate since it connected. Force a
+        // reconnect, because a new certificate can only be presented on a new connection.
         if self.subject == Subject::Unmapped || access == Access::Replicate {
             self.schedule_disconnect();
         }

@@ -1,7 +1,7 @@
 //! Checks whether instance addresses belong to the host that a client connects from.
 //!
-//! A service can only take over another service's address if it passes this check. Hostnames are
-//! resolved by the replica, so the client can't influence the result.
+//! A client may only take over another service's address if the address is on the client's own
+//! host. The replica resolves hostnames itself, so the client can't influence the result.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs};

@@ -18,7 +18,7 @@ pub struct TlsSettings {
     pub roles: RoleMapping,
     /// Identities that are always rejected, in addition to those revoked in the registry.
     pub revoked: HashSet<Identity>,
-    /// Sources that may deploy their own services.
+    /// Sync sources that are also allowed to deploy their own services (`--deployer-sources`).
     pub deployer_sources: Vec<SourceName>,
     /// How long an expired certificate is still accepted for some requests.
     pub max_grace: Duration,

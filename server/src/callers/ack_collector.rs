@@ -22,10 +22,10 @@ use crate::raft::transport::query::QUERY_TIMEOUT;
 /// many callers wait longer.
 pub const ACK_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The list size at which building an ack list takes tens of milliseconds.
+/// An ack list with at least this many entries takes tens of milliseconds to build.
 const LARGE_LIST_THRESHOLD: usize = 50_000;
 
-/// A revision that every caller has trivially acknowledged, so waiting for it returns immediately.
+/// A revision to pass when no wait is wanted. Every caller counts as having acknowledged it.
 const NO_WAIT: u64 = 0;
 
 #[derive(Debug)]
@@ -100,8 +100,8 @@ impl AckCollector {
         let mut responses = self.peers.query_all(QUERY_TIMEOUT, &request).await;
 
         // A replica that was just removed is no longer queried, but its callers aren't recorded as
-        // lost until the next poll. Treat it as unresponsive in the meantime, so that commands
-        // still wait for them.
+        // lost until the next poll. Until then, treat the replica as unresponsive so that commands
+        // still wait for those callers.
         removed_peers.retain(|replica| responses.iter().all(|(queried, _)| queried != replica));
         responses.extend(removed_peers.into_iter().map(|replica| (replica, None)));
         responses
@@ -129,8 +129,9 @@ impl AckCollector {
             let now = self.started.elapsed();
             let replica = self.peers.local().id;
 
-            // Read the losses before the acks. In the opposite order, a caller that reconnected in
-            // between would count as present even though its ack was missing from the list.
+            // Read the losses and connection counts before the acks. Otherwise, a caller that
+            // reconnected between the two reads would count as connected but be missing from the
+            // ack list.
             let response = self.local_losses(services);
             let acks = services
                 .iter()
@@ -158,7 +159,8 @@ impl AckCollector {
         long_work::run(true, build_response)
     }
 
-    /// Returns each service's local caller count, and how many have acknowledged its revision.
+    /// Counts each service's callers on this replica, and how many of them have acknowledged the
+    /// corresponding entry in `revisions`.
     pub fn local_counts(&self, services: &[ServiceName], revisions: &[u64]) -> AcksResponse {
         let now = self.started.elapsed();
         let response = self.local_losses(services);

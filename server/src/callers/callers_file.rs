@@ -21,8 +21,8 @@ const CHECKSUM_BYTES: usize = 8;
 
 /// How often to check whether the counts have changed.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval is at least this multiple of the last save's duration, which bounds the cost on
-/// replicas with many callers.
+/// After a save, wait at least this many times as long as the save took. This limits the time spent
+/// saving on replicas with many callers.
 const SAVE_INTERVAL_FACTOR: u32 = 10;
 
 /// Writes the caller counts to the data directory whenever they change.

@@ -33,7 +33,8 @@ pub struct ClusterAcks {
     members: BTreeSet<ReplicaId>,
 }
 
-/// Deduplicates losses reported by multiple replicas.
+/// Identifies an event that disconnected callers, so that reports of it from several replicas can
+/// be merged.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct LossKey {
     replica: ReplicaId,
@@ -52,12 +53,12 @@ pub struct Acks {
     pub absent: u32,
     /// Human-readable reasons why some callers may be unaccounted for.
     pub reasons_to_wait: Vec<String>,
-    /// Extra time that polling or caching callers may need to pick up the change, or zero if none
-    /// are pending.
+    /// How much longer polling or caching callers may take to see the change. Zero if there are no
+    /// such callers to wait for.
     pub extra_wait: Duration,
     /// Replicas that didn't respond.
     pub unreachable: Vec<ReplicaId>,
-    /// Unreachable replicas whose callers no longer hold up commands.
+    /// Replicas that are unreachable, and whose callers commands have stopped waiting for.
     pub presumed_dead: Vec<ReplicaId>,
 }
 
@@ -103,7 +104,8 @@ impl ClusterAcks {
         });
     }
 
-    /// Adds a loss. Duplicate reports keep the most recent time and the highest counts.
+    /// Records an event that disconnected callers. If several replicas report the same event, keeps
+    /// the most recent time and the highest counts.
     pub(super) fn add_loss(&mut self, loss: Loss) {
         let key = LossKey {
             replica: loss.replica,
@@ -162,9 +164,9 @@ impl ClusterAcks {
             .flat_map(BTreeMap::values)
             .filter(|caller| caller.group == group.as_str());
 
-        // Envoy's long-running requests have their own entry, but usually appear in its load
-        // reports too. To avoid counting them twice, only use that entry if no caller reports any
-        // requests.
+        // Envoy's long-running requests are listed under `LONG_REQUESTS_ID`, but usually appear in
+        // Envoy's load reports too. To avoid counting them twice, ignore the `LONG_REQUESTS_ID`
+        // entry unless it's the only entry.
         let is_only_entry = callers.clone().count() == 1;
         let mut callers: Vec<(&str, u64)> = callers
             .filter(|caller| is_only_entry || caller.caller_id != LONG_REQUESTS_ID)
@@ -210,8 +212,8 @@ impl ClusterAcks {
             .map(|ack| kind::confirms_within(kind::profile(ack)));
         let mut extra_wait = delays.max().unwrap_or_default();
         for loss in self.losses.values() {
-            // Ignore an outage reported by a peer if the replica responded to this query, since its
-            // response already accounts for its callers and losses.
+            // A peer may report an outage for a replica that did respond to this query. Ignore the
+            // outage, because that replica's own response accounts for its callers and losses.
             if loss.is_outage && self.responded.contains(&loss.replica) {
                 continue;
             }

@@ -35,7 +35,7 @@ pub mod polling;
 /// view. Clients reconnect to another replica within 2 seconds.
 pub const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 
-/// Maximum callers per service to list by ID and name, since a service can have 100,000. The
+/// A service can have 100,000 callers, so at most this many are listed with their ID and name. The
 /// callers furthest behind take priority.
 const NAMED_MAX: usize = 1_000;
 
@@ -74,7 +74,8 @@ pub struct ConnectedCallers {
     table: Mutex<Table>,
     polling: RwLock<Vec<Arc<dyn PollingCallers>>>,
     changed: watch::Sender<u64>,
-    /// Per [`Protocol`], whether a caller was shed since the last [`ConnectedCallers::take_shed`].
+    /// One flag per [`Protocol`], set when overload forces this replica to shed a caller and
+    /// cleared by [`ConnectedCallers::take_shed`].
     shed: [AtomicBool; 2],
 }
 
@@ -275,8 +276,8 @@ impl ConnectedCallers {
 
     /// Registers a caller that uses the client crate.
     pub fn connect_client(&self, caller_id: String, secret: u64, name: String) -> ConnectionId {
-        // Never let a client use `NO_SECRET`, which would let it impersonate an adapter caller. See
-        // `process_key`.
+        // A client whose secret was `NO_SECRET` could impersonate an adapter caller, so replace
+        // that value. See `process_key`.
         self.open(Caller::new(
             caller_id,
             secret.max(1),
@@ -285,7 +286,7 @@ impl ConnectedCallers {
         ))
     }
 
-    /// Marks a caller as a link. Changes only wait briefly for links.
+    /// Marks a caller as a link from another registry. Commands only wait briefly for a link's ack.
     pub fn mark_as_link(&self, connection: ConnectionId) {
         if let Some(caller) = self.lock().callers.get_mut(&connection) {
             caller.kind = CallerKind::link();
@@ -455,7 +456,8 @@ impl ConnectedCallers {
         self.notify();
     }
 
-    /// Records a caller's ack. Ignores older revisions and services that it isn't subscribed to.
+    /// Records a caller's ack. Does nothing if the caller has already acknowledged this revision or
+    /// a later one, or isn't subscribed to the service.
     pub fn confirm(&self, connection: ConnectionId, service: &ServiceName, revision: u64) {
         let table = &mut *self.lock();
         if let Some(caller) = table.callers.get_mut(&connection)
@@ -482,8 +484,8 @@ impl ConnectedCallers {
         }
     }
 
-    /// Records that a caller rejected an update and kept its previous view. Ignored if it isn't
-    /// subscribed to the service.
+    /// Records that a caller rejected an update and kept its previous view. Does nothing if the
+    /// caller isn't subscribed to the service.
     pub fn record_nack(&self, connection: ConnectionId, service: &ServiceName, reason: String) {
         let table = &mut *self.lock();
         if let Some(caller) = table.callers.get_mut(&connection)

@@ -45,7 +45,7 @@ impl CallerCounts {
         }
     }
 
-    /// Raises each count to the count in `other`, if that is higher.
+    /// Sets each count to the maximum of its values in `self` and `other`.
     pub fn merge_max(&mut self, other: &CallerCounts) {
         for (service, origin, other_count) in other.iter() {
             self.update(service, origin, |count| count.max(other_count));

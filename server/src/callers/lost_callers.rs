@@ -35,7 +35,8 @@ pub struct LostCallers {
     running: BTreeMap<ReplicaId, RunningReplica>,
     /// Members that are stopped or unresponsive.
     outages: BTreeMap<ReplicaId, Outage>,
-    /// Losses other than outages, merged by replica and cause to bound their number.
+    /// Events that disconnected callers, excluding ongoing outages. Events with the same replica
+    /// and cause are merged, so the map stays bounded.
     losses: BTreeMap<(ReplicaId, Cause), ExpectedCallers>,
 }
 
@@ -155,8 +156,8 @@ impl LostCallers {
     ) {
         for (replica, mut outage) in std::mem::take(&mut self.outages) {
             match results.get(&replica) {
-                // The same process recovered and reports its own callers and losses again, so drop
-                // the outage.
+                // The replica recovered without restarting. It now reports its own callers and
+                // losses again, so drop the outage.
                 Some(PollResult::Running { run, .. })
                     if outage.run.is_none_or(|old| old == *run) => {}
                 // The replica restarted, which disconnected its callers.
@@ -174,9 +175,11 @@ impl LostCallers {
                     if has_just_exited {
                         outage.cause = Cause::Stopped;
                     }
-                    // Restart the reconnect timer if the hung replica has just exited (its callers
-                    // only notice now), if there is no quorum to reconnect to, or if the replica is
-                    // still in the quorum and may be serving its callers.
+                    // Restart the reconnect timer in any of these cases:
+                    // - The hung replica has just exited, so its callers only now notice the
+                    //   failure.
+                    // - There's no quorum, so callers have nowhere to reconnect.
+                    // - The replica is still in the quorum, so it may still be serving its callers.
                     if has_just_exited || quorum.is_empty() || quorum.contains(&replica) {
                         outage.expected.since = now;
                     }
@@ -236,9 +239,10 @@ impl LostCallers {
         }
     }
 
-    /// While this replica is shedding callers, raises the expected counts to the cluster's peak.
+    /// While this replica is shedding callers, raises the number expected to reconnect to the
+    /// highest cluster-wide caller count seen.
     ///
-    /// Using the peak counts each caller once, however often it retries and wherever it ends up.
+    /// This counts each caller once, no matter how often it retries or which replica accepts it.
     fn update_shed_counts(&mut self, now: Duration) {
         for cause in [Cause::Shed, Cause::ShedXds] {
             let since = self
@@ -260,8 +264,8 @@ impl LostCallers {
         }
     }
 
-    /// Records that this replica is disconnecting or shedding callers. `counts` contains its local
-    /// callers.
+    /// Records that this replica is disconnecting or shedding callers. `counts` covers only this
+    /// replica's callers.
     pub fn record_local(&mut self, now: Duration, cause: Cause, counts: &CallerCounts) {
         self.record_loss(
             now,
@@ -319,8 +323,8 @@ impl LostCallers {
             .collect()
     }
 
-    /// Returns the loss for an unresponsive replica. If polling hasn't detected the outage yet, its
-    /// age is zero.
+    /// Describes an unresponsive replica's outage. If polling hasn't detected the outage yet, the
+    /// returned `age` is zero.
     pub fn outage(&self, now: Duration, replica: ReplicaId) -> Loss {
         let loss = match self.outages.get(&replica) {
             Some(outage) => outage.expected.to_loss(now, replica, outage.cause),
@@ -336,8 +340,8 @@ impl LostCallers {
         }
     }
 
-    /// Returns the losses that would exist if this replica crashed now with `counts` connected. All
-    /// ages are set to zero.
+    /// Returns the known losses, plus the loss that would result if this replica crashed now and
+    /// disconnected the callers in `counts`. All ages are set to zero.
     pub fn losses_to_persist(&self, now: Duration, counts: &CallerCounts) -> Vec<Loss> {
         let mut crashed = self.clone();
         crashed.record_local(now, Cause::Stopped, counts);

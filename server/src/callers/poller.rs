@@ -67,9 +67,9 @@ impl Poller {
         loop {
             ticks.tick().await;
 
-            // Take the local counts first, then wait for newer heartbeats from all peers. This
-            // keeps a caller that just failed over from being counted both here and in its dead
-            // replica's last heartbeat.
+            // Take the local counts first, then wait for newer heartbeats from all peers.
+            // Otherwise, a caller that just failed over to this replica could be counted twice:
+            // once locally, and once in the failed replica's last heartbeat.
             let counted_at = Instant::now();
             let (_, counts) = self.callers.counts();
             let awaits_heartbeat = |peer: &PeerState| {
@@ -84,7 +84,8 @@ impl Poller {
             let Some((results, mut quorum)) = self.poll_results(counts, &mut parsed_counts) else {
                 continue;
             };
-            // Callers can't connect yet, so pass an empty quorum to hold their reconnect timers.
+            // Callers can't connect yet. Passing an empty quorum keeps their reconnect timers from
+            // running.
             if settles_at.is_some_and(|at| Instant::now() < at) {
                 quorum.clear();
             }
@@ -176,7 +177,7 @@ impl Poller {
         self.lock_lost_callers().losses(self.now())
     }
 
-    /// Returns the loss for a replica that just failed to respond.
+    /// Describes the outage of a replica that just failed to respond.
     pub fn outage(&self, replica: ReplicaId) -> Loss {
         self.lock_lost_callers().outage(self.now(), replica)
     }
@@ -216,7 +217,8 @@ impl Poller {
         followers.chain(status.leader()).collect()
     }
 
-    /// Locks the state, first recording any recently shed callers so that no reader misses them.
+    /// Locks `lost`. Any recent load shedding is recorded before the guard is returned, so readers
+    /// always see it.
     fn lock_lost_callers(&self) -> MutexGuard<'_, LostCallers> {
         let mut lost = self.lost.lock();
         for (protocol, cause) in [

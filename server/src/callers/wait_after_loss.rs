@@ -38,22 +38,23 @@ const LISTED_MAX: usize = 5;
 pub struct Loss {
     pub replica: ReplicaId,
     pub cause: Cause,
-    /// Whether the reporting replica still can't reach the affected one.
+    /// Whether `replica` is still unreachable from the replica reporting this event.
     pub is_outage: bool,
     /// How long the callers have had to reconnect.
     pub age: Duration,
-    /// Caller counts before the loss. These are cluster-wide because callers may reconnect to any
-    /// replica.
+    /// Caller counts from before the callers were disconnected. The counts are cluster-wide because
+    /// callers may reconnect to any replica.
     pub expected: CallerCounts,
 }
 
 /// How to decide that lost xDS callers have reconnected.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ReconnectCheck {
-    /// Once their count has recovered. A new process with the same origin can be mistaken for a
-    /// lost one.
+    /// Assume that they've reconnected once the caller count has recovered. This can mistake a new
+    /// process with the same origin for a returning caller.
     ByCount,
-    /// Only once the full reconnect window has elapsed. Used for irreversible changes.
+    /// Assume that they've reconnected only after the full reconnect window. Used for irreversible
+    /// changes.
     ByTime,
 }
 
@@ -65,8 +66,8 @@ impl Loss {
             Cause::Hung | Cause::Stopped | Cause::Shed | Cause::Unspecified => {
                 CLIENT_RECONNECT_WINDOW
             }
-            // A shed stream never subscribed, so its caller isn't in any count and the only safe
-            // option is to wait out the full window.
+            // A stream rejected under overload never subscribed, so its caller isn't in any count.
+            // There's no way to see that caller return, so wait for the full window.
             Cause::ShedXds => XDS_RECONNECT_WINDOW,
         };
         window.saturating_sub(self.age)
@@ -112,10 +113,10 @@ impl Loss {
         }
     }
 
-    /// Returns the time left for polling callers to reconnect.
+    /// Returns how much longer polling callers may take to reconnect.
     ///
-    /// Commands always wait this out, because a returning caller is indistinguishable from a new
-    /// one.
+    /// Commands always wait for this entire time, because a returning caller is indistinguishable
+    /// from a new caller.
     pub fn next_poll_within(&self) -> Duration {
         let origins = self.expected.iter().map(|(_, origin, _)| origin);
         origins
@@ -167,8 +168,8 @@ impl Loss {
 
         let seconds = remaining.as_secs_f64().ceil();
         let mut reason_to_wait = format!(
-            "replica {replica} {event}; its callers may use an older route for up to {seconds}s \
-             more{details}"
+            "replica {replica} {event}; its callers may use an older route for up to another \
+             {seconds}s{details}"
         );
         if self.cause == Cause::Hung && waits_for_xds {
             reason_to_wait += &format!(

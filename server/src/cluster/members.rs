@@ -140,8 +140,8 @@ where
             Err(status) => status,
         };
 
-        // UNAVAILABLE means nothing changed, so retrying is safe. Forwarded requests are left for
-        // the forwarding replica to retry, since it can reach the next leader.
+        // UNAVAILABLE means nothing changed, so retrying is safe. If another replica forwarded this
+        // request, let that replica retry, because we can't forward it again to the next leader.
         if error.code() != Code::Unavailable || client.is_forwarded || Instant::now() >= deadline {
             return Err(error);
         }
@@ -151,8 +151,8 @@ where
 
 fn no_leader_error(cluster: &Cluster) -> Status {
     Status::unavailable(format!(
-        "replica {} has no leader to make this change; run `trimtab cluster status` to see which \
-         replicas are down",
+        "replica {} has no leader and cannot make changes; run `trimtab cluster status` to see \
+         which replicas are down",
         cluster.id
     ))
 }
@@ -181,8 +181,8 @@ where
     let response = forward(Leader::new(channel), request);
     match tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, response).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        // A status with no source came from the leader itself. Any other status is a transport
-        // error, so the change may or may not have been made.
+        // If the status has no underlying error, the leader itself returned it. Otherwise the
+        // transport failed, and the change may or may not have been made.
         Ok(Err(status)) if std::error::Error::source(&status).is_none() => Err(status),
         Ok(Err(status)) => Err(Status::unknown(format!(
             "no response from the leader (replica {leader}): {}; retry the command",
@@ -406,8 +406,8 @@ async fn remove(
     })
 }
 
-/// Rejects a delayed request to remove member `id` if the cluster has changed since
-/// `started_at_revision`, because the member may have been readmitted in the meantime.
+/// Rejects a request to remove member `id` if the cluster has changed since `started_at_revision`.
+/// Otherwise, a delayed request could remove a member that has since been readmitted.
 async fn check_not_superseded(
     cluster: &Cluster,
     id: ReplicaId,

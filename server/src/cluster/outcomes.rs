@@ -1,7 +1,8 @@
-//! Compares this replica's outcome hash with those in its peers' heartbeats.
+//! Detects diverged state by comparing this replica's outcome hash with the hashes in its peers'
+//! heartbeats.
 //!
-//! Unlike a log mismatch, a hash mismatch only raises an alarm. It's most likely to occur during an
-//! upgrade, when stopping a replica could cause quorum loss.
+//! Unlike a log mismatch, an outcome mismatch only raises an alarm. Outcomes are most likely to
+//! differ during an upgrade, when stopping a replica could cause quorum loss.
 
 use std::sync::Arc;
 

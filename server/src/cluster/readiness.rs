@@ -19,7 +19,8 @@ impl Cluster {
         (!remaining.is_zero()).then_some(remaining)
     }
 
-    /// Returns the ID of the cluster whose snapshot this one was restored from, or 0 if none.
+    /// If this cluster was restored from a snapshot, returns the ID of the cluster that saved the
+    /// snapshot. Otherwise returns 0.
     pub(crate) fn restored_from(&self) -> u64 {
         let status = self.raft.status();
         let members = &status.borrow().members;
@@ -42,9 +43,10 @@ impl Cluster {
             return Ok(());
         }
 
-        // A mismatch suggests that this registry was accidentally created alongside another one,
-        // with two exceptions: instances keep sending a lost registry's ID until they have moved to
-        // this one, and a multi-member cluster must have been created on purpose.
+        // A request for another cluster suggests that this registry was created by accident while
+        // the real one is still running, so record it. There are two exceptions. If this registry
+        // replaces a lost one, instances keep sending the old ID until they have moved over. If
+        // this cluster has several members, it must have been created on purpose.
         let is_lost = self.warmup_remaining().is_some() || expected_id == self.restored_from();
         if !is_lost && self.peers.ids().is_empty() {
             self.other_clusters
@@ -117,11 +119,13 @@ impl Cluster {
         (!remaining.is_zero()).then_some(remaining)
     }
 
-    /// Checks that instances missing from a restored snapshot have had time to re-register.
+    /// After a restore, checks that instances missing from the snapshot have had time to
+    /// re-register.
     ///
     /// # Errors
     ///
-    /// Returns `UNAVAILABLE` until then, so that callers keep using their last views.
+    /// Returns `UNAVAILABLE` while the replica is still waiting for instances, so that callers keep
+    /// using their last views.
     pub(crate) fn require_settled(&self) -> Result<(), Status> {
         let Some(remaining) = self.settle_remaining() else {
             return Ok(());
@@ -162,7 +166,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns `UNAVAILABLE` until then, because its data may be stale.
+    /// Returns `UNAVAILABLE` if the replica is still catching up, because its data may be stale.
     pub(crate) fn require_caught_up(&self) -> Result<(), Status> {
         if self.raft.status().borrow().caught_up {
             return Ok(());

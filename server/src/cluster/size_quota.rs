@@ -29,7 +29,7 @@ pub struct Quota {
     baseline: Mutex<Option<Baseline>>,
 }
 
-/// The record count assumed to correspond to a snapshot's size.
+/// An estimate of how many records a snapshot contains, used to compute the average record size.
 #[derive(Clone, Copy, Debug)]
 struct Baseline {
     snapshot_index: u64,

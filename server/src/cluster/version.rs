@@ -1,6 +1,6 @@
 //! Finalizes an upgrade by raising the cluster version.
 //!
-//! That rules out a downgrade, so it only happens at an operator's request.
+//! Replicas can't be downgraded afterward, so the version is only raised at an operator's request.
 
 use tonic::Status;
 use trimtab_proto::v1::FinalizeUpgradeResponse;

@@ -128,11 +128,11 @@ pub(crate) fn parse_register(
     Ok(RegisterBatch { first, others })
 }
 
-/// Parses the name of a service that may be about to be created.
+/// Parses a service name in a request that could create the service.
 ///
 /// Dots are rejected because callers address a group as `GROUP.SERVICE`, so a dotted name could
-/// capture another service's traffic. The DNS zone name `trimtab` is reserved so that
-/// `catalog.trimtab` can't be mistaken for a group.
+/// capture another service's traffic. The name `trimtab` is rejected because it's the DNS zone:
+/// `catalog.trimtab` could otherwise mean the group `catalog` in a service named `trimtab`.
 pub(crate) fn parse_new_service(name: &str) -> Result<ServiceName, Invalid> {
     let service = ServiceName::parse(name)?;
     let rule = match service.as_str() {

@@ -150,7 +150,8 @@ where
     rules.iter().map(encode).collect()
 }
 
-/// The inverse of [`encode_rules`], which guarantees that every entry parses.
+/// Parses stored rules. Parsing can't fail, because [`encode_rules`] only stores rules that
+/// round-trip.
 fn decode_rules<T: FromStr>(stored: &[String]) -> Vec<T> {
     stored.iter().filter_map(|text| text.parse().ok()).collect()
 }
@@ -210,7 +211,7 @@ fn unknown_value_error(field: &str, number: i32) -> Invalid {
     Invalid::new(
         field,
         number,
-        "must be a value supported by this release of trimtab",
+        "must be a value supported by this version of trimtab",
     )
 }
 

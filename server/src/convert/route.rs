@@ -339,7 +339,8 @@ pub(crate) fn parse_teardown(
     })
 }
 
-/// Parses a duration and truncates it to the whole milliseconds that a command encodes.
+/// Parses a duration and truncates it to whole milliseconds, the precision that commands are stored
+/// with.
 fn parse_duration(field: &str, wire: &prost_types::Duration) -> Result<Duration, Invalid> {
     let parsed = trimtab_proto::duration::parse(wire).ok_or_else(|| {
         let seconds = format_args!("{} s", wire.seconds);

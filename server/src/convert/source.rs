@@ -59,7 +59,8 @@ fn parse_exit(wire: &v1::ProcessExit) -> Option<Exit> {
     })
 }
 
-/// Converts the service state that a source remembers from a lost cluster.
+/// Converts a source's copy of a service's state, which the source reports after the registry has
+/// lost its data.
 pub(crate) fn parse_reported_service(
     wire: v1::KnownService,
     at: Timestamp,

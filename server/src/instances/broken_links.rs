@@ -1,7 +1,8 @@
-//! Removes the instances imported by a link once it has been down for 10 minutes.
+//! Removes a link's imported instances once the link has been down for 10 minutes.
 //!
-//! By then, their addresses may have been reassigned to other services. They are kept if the
-//! service has no ready local instance, since a stale address is better than none.
+//! By then, the instances' addresses may have been reassigned to other services. A service with no
+//! ready local instance keeps its imported instances, since a stale address is better than no
+//! address.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,8 +59,8 @@ pub(super) async fn run(instances: Arc<Instances>, cluster: Arc<Cluster>, term: 
     }
 }
 
-/// Returns the command that removes `link`'s instances from `service`, or `None` if there are none
-/// or the service can't be served locally.
+/// Returns the command that removes `link`'s instances from `service`. Returns `None` if there's
+/// nothing to remove, or if local instances can't take the service's traffic.
 fn removal_command(service: &Service, link: &SourceName, term: u64) -> Option<SyncInstances> {
     let remove: Vec<_> = service
         .instances()

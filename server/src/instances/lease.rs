@@ -36,15 +36,17 @@ mod tests;
 /// Lease expiry settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseSettings {
-    /// How long an instance has to send a keepalive after its stream breaks, before it becomes
-    /// suspect.
+    /// After its stream breaks, an instance becomes suspect unless it sends a keepalive within this
+    /// time.
     pub break_grace: Duration,
-    /// How long an instance has to send a keepalive after another process registers its address.
+    /// An instance must send a keepalive within this time if another process registers the same
+    /// address.
     pub address_grace: Duration,
     /// Maximum time that mass-expiry protection delays a removal. Zero disables protection.
     pub mass_expiry_hold: Duration,
     /// Mass-expiry protection starts when more than this percentage of a service's instances stop
-    /// sending keepalives, whether overall, in one zone or through one replica.
+    /// sending keepalives. The percentage is checked for the whole service, for each zone, and for
+    /// each replica that receives keepalives.
     pub mass_expiry_percent: u32,
     /// Minimum number of stale instances that triggers mass-expiry protection, since one or two may
     /// simply have crashed.

@@ -169,7 +169,8 @@ impl SourceStreams {
         key: &StreamKey,
         namespaces: BTreeMap<Namespace, String>,
     ) {
-        // An error means that the stream was closed, which it will discover on its next request.
+        // Ignore the error, which only means that the stream was closed. The stream's next request
+        // will fail in the same way.
         let _ = self.with_source(key, |source| {
             let Some(stream) = source.streams.get_mut(&key.id) else {
                 return;
@@ -188,8 +189,8 @@ impl SourceStreams {
         });
     }
 
-    /// Returns `true` if the stream has a complete view of `namespace`, which it needs in order to
-    /// remove instances from it.
+    /// Returns `true` if the stream has a complete view of `namespace`. Only then may the stream
+    /// remove that namespace's instances.
     pub(crate) fn is_synced(&self, key: &StreamKey, namespace: &Namespace) -> bool {
         let is_synced = |source: &mut Source| {
             source

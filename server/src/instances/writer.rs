@@ -35,10 +35,10 @@ pub(crate) struct InstanceWriter<'a> {
     pub(crate) client: &'a ClientConnection,
 }
 
-/// Why a protocol's clients re-register an instance.
+/// The situation in which a client registers an existing instance again. This varies by protocol.
 ///
-/// An expired certificate only permits re-registration, which keeps running instances available
-/// without admitting new ones.
+/// A client with an expired certificate may only re-register. That keeps running instances
+/// available without admitting new instances.
 #[derive(Clone, Copy)]
 pub(crate) enum Reregistration {
     /// The client re-registers with the same attributes after losing its lease.
@@ -89,7 +89,8 @@ impl InstanceWriter<'_> {
             .collect();
         let client_hosts = ClientHosts::for_client(self.client, &addresses).await;
 
-        // Authorizing an expired certificate requires an up-to-date view of existing registrations.
+        // A client with an expired certificate may only re-register known instances. Checking that
+        // requires up-to-date registry state.
         if self.client.is_expired() {
             self.cluster.raft.read_barrier().await?;
         }
@@ -179,7 +180,7 @@ impl InstanceWriter<'_> {
         }
     }
 
-    /// Drains or undrains an instance at its own request.
+    /// Drains or undrains an instance when the instance itself asks.
     pub(crate) async fn adjust(&self, request: AdjustInstance) -> Result<(), Status> {
         self.require_instance(&request.service, &request.instance)
             .await?;
@@ -203,8 +204,8 @@ impl InstanceWriter<'_> {
         }
     }
 
-    /// Authorizes a registration, and records the client's identity and whether it runs on the
-    /// instances' host.
+    /// Authorizes a registration. Fills in `request` with the client's identity and whether the
+    /// client runs on the same host as the instances.
     fn authorize(
         &self,
         mut request: RegisterBatch,
@@ -266,8 +267,9 @@ impl InstanceWriter<'_> {
         instances_of(request).find_map(|(id, address)| (!is_same(id, address)).then_some(id))
     }
 
-    /// Checks that the client may modify an instance: it must belong to the client's service and,
-    /// if the certificate has expired, run on the client's host.
+    /// Checks that the client may modify an instance. The instance must belong to the client's
+    /// service. If the client's certificate has expired, the instance must also run on the client's
+    /// host.
     async fn require_instance(&self, service: &ServiceName, id: &InstanceId) -> Result<(), Status> {
         self.client.require_service(service)?;
 

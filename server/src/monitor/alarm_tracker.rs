@@ -54,8 +54,8 @@ pub(crate) struct AlarmChange {
 
 impl AlarmKey {
     pub(crate) fn new(alarm: &Alarm) -> AlarmKey {
-        // Critical alarms apply to the whole service, so they keep their identity when the affected
-        // group changes.
+        // A critical alarm applies to the whole service. Leave the group out of its key, so that it
+        // remains the same alarm when the affected group changes.
         let is_per_group = alarm.severity() != Severity::Critical;
         AlarmKey {
             service: alarm.service.clone(),
@@ -135,7 +135,8 @@ impl AlarmTracker {
             })
     }
 
-    /// Fills in missing `since` fields for the alarms that this tracker saw fire.
+    /// Fills in each alarm's missing `since` field, if this tracker recorded when the alarm
+    /// started.
     pub(crate) fn add_start_times(&self, alarms: &mut [Alarm]) {
         for alarm in alarms {
             let seen = || self.firing.as_ref()?.get(&AlarmKey::new(alarm))?.since;

@@ -64,13 +64,14 @@ pub(super) struct MonitorState {
     /// Held during a refresh, so that concurrent requests share its result.
     refresh_lock: tokio::sync::Mutex<()>,
     alarms: Mutex<AlarmTracker>,
-    /// Subscribers to alarm transitions. Always lock `alarms` first, so that a new subscriber can't
-    /// miss one.
+    /// Subscribers to alarm transitions. Always lock `alarms` before this mutex, so that a new
+    /// subscriber can't miss a transition.
     subscribers: Mutex<Vec<mpsc::UnboundedSender<AlarmChange>>>,
     load: Mutex<History>,
 }
 
-/// A service's load history beyond the last 10 seconds, and its firing request alarms.
+/// A service's load over windows longer than 10 seconds, and the error rate and latency alarms
+/// currently firing for the service.
 #[derive(Debug, Default)]
 pub(crate) struct EarlierRequests {
     /// Load over the longer windows.
@@ -164,13 +165,14 @@ impl Monitor {
         self.cached_status(ACTIVE_REFRESH_RATE).await
     }
 
-    /// Returns a status gathered entirely after this call. Concurrent requests share one refresh.
+    /// Returns the status from a refresh that started after this call. Concurrent requests share
+    /// one refresh.
     pub(crate) async fn fresh_status(&self) -> Result<Arc<RegistryStatus>, Status> {
         self.cached_status(RefreshRate::default()).await
     }
 
-    /// Returns the status, first refreshing it and publishing any alarm transitions if it is too
-    /// old for `rate`.
+    /// Returns the cached status. If `rate` calls for a refresh, first refreshes the status and
+    /// publishes any alarm transitions.
     async fn cached_status(&self, rate: RefreshRate) -> Result<Arc<RegistryStatus>, Status> {
         let requested_at = Instant::now();
         let _guard = self.state.refresh_lock.lock().await;
@@ -239,8 +241,8 @@ impl Monitor {
         receiver
     }
 
-    /// Publishes the set of failing services, which makes Envoy report their per-method statistics
-    /// for `trimtab status`.
+    /// Publishes the set of failing services. Envoy then reports per-method statistics for those
+    /// services, for display in `trimtab status`.
     fn publish_failing(&self, status: &RegistryStatus) {
         use AlarmKind::{HighErrorRate, InstanceHighErrorRate, ReleaseHighErrorRate};
         let is_about_requests = |alarm: &Alarm| {
@@ -263,7 +265,7 @@ impl Monitor {
         });
     }
 
-    /// Fills in `since` for the alarms that this replica saw fire.
+    /// Fills in each alarm's `since` field, if this replica recorded when the alarm started.
     pub(crate) fn add_alarm_times(&self, service: &mut DescribeResponse) {
         self.state
             .alarms

@@ -26,7 +26,8 @@ pub(crate) fn status(monitor: &Monitor) -> Option<CertificateStatus> {
             continue;
         };
 
-        // Each connection is reported once, under whatever expires first.
+        // A connection can involve several certificates. Report it once, for the certificate that
+        // expires first.
         let served = client.served_certificate();
         if let Some(expires_at) = client.retiring_ca_expiry(&loaded)
             && served

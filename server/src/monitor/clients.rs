@@ -23,7 +23,8 @@ impl Monitor {
     }
 }
 
-/// Lists this replica's clients, merging a client's connections when their uses and version match.
+/// Lists this replica's clients. Connections from the same client are merged if they have the same
+/// `uses` and user agent.
 pub(crate) fn list_local(monitor: &Monitor, plaintext_only: bool) -> ListOwnClientsResponse {
     let connections = &monitor.net.connections;
     let mut clients: BTreeMap<_, ConnectedClient> = BTreeMap::new();

@@ -171,8 +171,8 @@ pub(crate) async fn local_status(monitor: &Monitor) -> ReplicaStatus {
     }
 }
 
-/// Returns the address at which clients reach `listener`, substituting the `advertised` host for a
-/// wildcard such as `0.0.0.0`.
+/// Returns the address at which clients reach `listener`. A wildcard IP such as `0.0.0.0` is
+/// replaced with the host from `advertised`.
 fn advertised_address(listener: SocketAddr, advertised: &str) -> String {
     match advertised.rsplit_once(':') {
         Some((host, _)) if listener.ip().is_unspecified() => format!("{host}:{}", listener.port()),
@@ -191,7 +191,8 @@ fn role(status: &ConsensusStatus, can_serve: bool) -> ReplicaRole {
     }
 }
 
-/// Returns the fatal error that stopped a peer, unless it has since restarted.
+/// Returns the fatal error that stopped a peer, or `None` if there was no error or the peer has
+/// since restarted.
 fn peer_failure(monitor: &Monitor, id: ReplicaId) -> Option<String> {
     let failure = monitor
         .cluster

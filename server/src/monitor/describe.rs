@@ -190,7 +190,7 @@ fn group_statuses(
     let tallies = tally_groups(view);
 
     // The observed share only includes requests routed by weight. Scraped metrics don't record how
-    // a request was routed, so they are included in full.
+    // a request was routed, so every scraped request is counted.
     let weighted_requests = |group: &GroupName| {
         if is_scraped {
             load_of(group).requests

@@ -100,7 +100,8 @@ fn display_checkpoint(rollout: &Rollout, current: Option<RolloutCheckpoint>) -> 
         _ => stored_checkpoint(rollout),
     };
 
-    // No checkpoint is stored when an operator ends a rollout, so the values could be a minute old.
+    // No checkpoint is stored when an operator ends a rollout. The previous checkpoint could be a
+    // minute old, so don't show its progress.
     let is_ended_by_operator = !rollout.is_live() && rollout.finding.cause == Cause::Operator;
     let is_other_step = !is_for_current_step(&checkpoint, rollout);
     if is_other_step || (is_ended_by_operator && rollout.state != State::Completed) {
@@ -118,7 +119,8 @@ fn explain_state(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Roll
     let cause = cause_to_wire(rollout.finding.cause);
     let message = &rollout.finding.message;
     let Some(waits_for) = &checkpoint.waits_for else {
-        // Stop showing why the rollout stepped back once the new step has data.
+        // Once the current step has data, stop showing the message that explains why the rollout
+        // stepped back.
         if rollout.state == State::Progressing && checkpoint.elapsed_intervals > 0 {
             return (v1::RolloutCause::None, String::new());
         }
@@ -135,8 +137,8 @@ fn explain_state(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Roll
         State::Completed
             if rollout.can_step_back && waits_for.cause() != v1::RolloutCause::None =>
         {
-            // If the causes match, the stored message was written by the hold and is just an older
-            // version of the checkpoint's message, so don't show both.
+            // If the causes match, `message` was stored when the rollout was held, and is just an
+            // older version of `newer`. Show only `newer`.
             if cause == waits_for.cause() {
                 return (cause, newer.clone());
             }

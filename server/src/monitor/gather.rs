@@ -92,8 +92,8 @@ impl Monitor {
 
         let replica_alarms = alarms::replica::for_services(self, facts.possibly_stale);
         description.alarms.splice(0..0, replica_alarms);
-        // `replica_alarms` already reports quorum loss, which makes warnings about each unreachable
-        // replica's callers redundant.
+        // Without a quorum, skip the warnings about each unreachable replica's callers.
+        // `replica_alarms` already reports the quorum loss.
         if !facts.possibly_stale {
             description.warnings = facts.acks.warnings().collect();
             description
@@ -210,7 +210,7 @@ impl Monitor {
     /// Reads the services in `scope` from the registry and queries every replica about them.
     ///
     /// For a single service, also returns the `describe_lock` guard. The lock is acquired after the
-    /// replicas respond, so that a slow one can't block other requests.
+    /// replicas respond, so that a slow replica can't block other requests.
     async fn gather(&self, scope: Scope) -> Result<(Facts, Option<MutexGuard<'_, ()>>), Status> {
         self.cluster.require_caught_up()?;
         let possibly_stale = self.cluster.possibly_stale();

@@ -11,8 +11,8 @@ use crate::convert;
 
 const LISTED_MAX: usize = 100;
 
-/// A caller and the age of its oldest unacked change, which is `None` if it hasn't acked anything
-/// yet.
+/// A caller and the age of the oldest change it hasn't acknowledged. The age is `None` if the
+/// caller has never sent an ack.
 pub(crate) type CallerLag<'a> = (&'a CallerAck, Option<Duration>);
 
 /// Returns the lagging callers, furthest behind first. `changes` holds each route revision and its

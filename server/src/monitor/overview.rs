@@ -119,8 +119,8 @@ impl Monitor {
         }
         sort_by_urgency(&mut description.services);
 
-        // A service stops showing a finished rollout once its route changes again, so hide those
-        // rollouts from the overview too.
+        // A service's status omits a finished rollout once the service's route changes again. Omit
+        // the same rollouts from the overview.
         let visible_rollout_ids: HashSet<u64> = description
             .services
             .iter()
@@ -210,7 +210,8 @@ impl RegistryStatus {
             })
             .collect();
         if let Some(column) = selection.sort {
-            // Preserve the order of unhealthy services, which puts causes before their symptoms.
+            // Unhealthy services are already sorted with causes before their symptoms, so keep that
+            // order.
             found.sort_by(|a, b| match (is_unhealthy(a), is_unhealthy(b)) {
                 (false, false) if selection.descending => column.compare(b, a),
                 (false, false) => column.compare(a, b),

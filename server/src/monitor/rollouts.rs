@@ -64,9 +64,9 @@ impl Monitor {
             .await
             .pop();
 
-        // The warning below requires listing every caller. Commands that follow a rollout poll it
-        // by ID every second, which is too often for that, so skip the warning until there's a
-        // verdict.
+        // Warning about unreported traffic requires listing every caller. That's too expensive for
+        // commands that follow a rollout, which poll it by ID every second. For requests by ID,
+        // skip the warning until the rollout is completed or held.
         let is_polled = |rollout: &v1::Rollout| {
             let has_verdict = matches!(
                 rollout.state(),
@@ -131,8 +131,8 @@ impl Monitor {
 
     /// Returns the registry and whether it may be stale.
     ///
-    /// Uses a read barrier when possible, so that a script that has just started a rollout doesn't
-    /// see the previous one.
+    /// Uses a read barrier when possible. Otherwise, a script could start a rollout and then read
+    /// back the previous rollout.
     async fn current_registry(&self) -> Result<(Registry, bool), Status> {
         self.cluster.require_caught_up()?;
         let is_current = !self.cluster.possibly_stale()
@@ -201,8 +201,8 @@ impl Monitor {
         Some(response.ok()?.checkpoints)
     }
 
-    /// Warns about traffic that canary analysis can't see because callers don't report load and
-    /// instances don't expose metrics.
+    /// Adds a warning if canary analysis can't see some traffic. This happens when a caller doesn't
+    /// report load and the service's instances don't expose metrics.
     ///
     /// The check is skipped if the replicas don't respond in time.
     pub(crate) async fn warn_about_unreported_traffic(&self, rollout: &mut v1::Rollout) {

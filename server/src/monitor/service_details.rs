@@ -25,8 +25,8 @@ pub(crate) struct ServiceDetails {
     pub(crate) mass_expiries: Vec<MassExpiry>,
     /// Instance IDs that were registered repeatedly, with their counts.
     pub(crate) contested_ids: Vec<(InstanceId, usize)>,
-    /// Set if the group with 100% of traffic recently lost instances. Holds its previous capacity
-    /// and the time since the latest loss.
+    /// Set if the group with 100% of traffic recently lost instances. Holds the group's previous
+    /// capacity and the time since the latest instance failure.
     pub(crate) loss: Option<(u64, Duration)>,
     pub(crate) requests: EarlierRequests,
     pub(crate) stored: StoredState,

@@ -8,7 +8,8 @@ use trimtab_proto::v1::{DescribeResponse, GroupStatus, ServiceHealth, ServiceTot
 use crate::convert;
 use crate::monitor::alarms;
 
-/// Errors needed to mark a service without alarms as degraded, so that one failure isn't enough.
+/// A service without alarms needs at least this many errors to count as degraded. This keeps a
+/// single failed request from changing its health.
 const DEGRADED_ERRORS_MIN: u64 = 2;
 
 /// Fills in the fields derived from the service's groups, callers and alarms.
@@ -52,8 +53,8 @@ fn gone_for(description: &DescribeResponse) -> Option<Duration> {
 fn health(description: &DescribeResponse) -> ServiceHealth {
     let serves = |group: &GroupStatus| group.intended_basis_points > 0 && group.ready > 0;
     let has_alarms = !description.alarms.is_empty();
-    // A low-traffic service may never reach the ten errors per window that an alarm requires, so
-    // also treat it as degraded when at least half of its requests fail.
+    // An alarm requires ten errors per window, which a low-traffic service may never reach. A
+    // service therefore also counts as degraded when at least half of its requests fail.
     let ServiceTotals {
         requests, errors, ..
     } = description.totals.unwrap_or_default();

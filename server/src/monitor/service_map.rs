@@ -20,8 +20,8 @@ const SERVICES_MAX: usize = 40;
 impl Monitor {
     /// Returns a map of `center` and its neighbors.
     ///
-    /// Without a center, the map includes every service if they fit, and only the unhealthy ones
-    /// otherwise.
+    /// If `center` is `None`, the map shows every service. If there are too many to fit, it shows
+    /// only the unhealthy services.
     pub(crate) async fn service_map(
         &self,
         center: Option<&ServiceName>,

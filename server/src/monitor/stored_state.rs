@@ -16,8 +16,8 @@ use crate::convert;
 use crate::monitor::alarms;
 use crate::monitor::describe_rollout;
 
-/// A guessed route is timestamped with the service's first registration, but may be created up to
-/// this much later.
+/// When the registry has to guess a route, the route's timestamp is the time of the service's first
+/// registration. The route may actually be created up to this much later.
 const GUESS_DELAY: Duration = Duration::from_secs(60);
 
 /// Service state that is shown to operators but not sent to callers.
@@ -33,7 +33,7 @@ pub(crate) struct StoredState {
     pub(crate) changes: Vec<(u64, Duration)>,
     /// Empty groups, with the time since their last instance left.
     pub(crate) gone: BTreeMap<GroupName, Duration>,
-    /// Groups being torn down, including those that the view only shows as rolled back.
+    /// Groups being torn down. This includes groups whose state in the view is just "rolled back".
     pub(crate) retiring: Vec<GroupName>,
     /// See [`Registry::rollback_candidates`].
     pub(crate) rollback_candidates: BTreeMap<GroupName, Option<TooFewReady>>,
@@ -46,8 +46,8 @@ pub(crate) struct StoredState {
     pub(crate) reported_route: Option<Route>,
     /// Instances drained by operators.
     pub(crate) drained: Vec<DrainedInstance>,
-    /// The latest rollout or bake as of its last checkpoint, unless the route has changed since it
-    /// ended.
+    /// The latest rollout or bake, as of its last checkpoint. Omitted if the rollout has ended and
+    /// the route has changed since then.
     pub(crate) rollout: Option<Rollout>,
     /// The live rollout's alarms, or `None` if there is no live rollout.
     pub(crate) rollout_alarms: Option<Vec<Alarm>>,

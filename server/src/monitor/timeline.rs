@@ -19,7 +19,8 @@ const ENTRIES_MAX: usize = 20_000;
 
 #[derive(Debug, Default)]
 pub struct Timeline {
-    /// `false` while the replica replays its log, since the times of those events are unknown.
+    /// `false` while the replica replays its Raft log, because the original times of replayed
+    /// events are unknown.
     is_recording: AtomicBool,
     entries: Mutex<Entries>,
     changes: AtomicU64,

@@ -59,7 +59,7 @@ fn warning(found: &UnsupportedSetting) -> String {
         ..
     } = found;
     let names = found.names.join(", ");
-    format!("{setting} is not honored by {kind}: {reason}. Affected callers ({callers}): {names}")
+    format!("{setting} is not supported by {kind}: {reason}. Affected callers ({callers}): {names}")
 }
 
 impl Setting {
@@ -127,8 +127,8 @@ impl Setting {
                 is_limited.then_some("it caps ejections at a lower percentage")
             }
             _ if profile.follows_only_weights => Some("it only supports weights and fallback"),
-            // Acks that omit the caller ID also omit the zone, so an empty zone proves nothing for
-            // them.
+            // An anonymous ack omits both the caller ID and the zone. An empty zone therefore only
+            // means "not set" if the ack has a caller ID.
             Setting::PreferZone => (caller.zone.is_empty() && !caller.caller_id.is_empty())
                 .then_some("no zone is set, so requests go to all zones"),
             Setting::Balancing if policy.balancing == Balancing::LeastLoaded => profile
@@ -265,7 +265,7 @@ mod tests {
             ..CallerProfile::default()
         };
         let cart = caller(profile, "");
-        let expected = "subset-size is not honored by client 1.0: it connects to all instances. Affected \
+        let expected = "subset-size is not supported by client 1.0: it connects to all instances. Affected \
              callers (2): cart";
         assert_eq!(warnings(&before, &after, &[&cart, &cart]), [expected]);
         assert!(warnings(&after, &before, &[&cart]).is_empty());

@@ -25,18 +25,18 @@ use crate::monitor::Monitor;
 const LAGGARDS_MAX: usize = 100;
 /// Minimum interval between replica polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The poll interval grows to the stream's age divided by this, which keeps long-lived streams
-/// cheap.
+/// The poll interval is at least `stream age / POLL_BACKOFF_DIVISOR`, so long-lived streams poll
+/// less often.
 const POLL_BACKOFF_DIVISOR: u32 = 20;
-/// Minimum poll interval once every connected caller has acked and the stream is only waiting for
-/// others to reconnect.
+/// Minimum poll interval once every connected caller has acked. At that point, the stream is only
+/// waiting for disconnected callers to reconnect.
 const ABSENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often to send a response when nothing has changed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Monitor {
-    /// Streams ack progress on every change, and every second otherwise, until all callers have
-    /// acked.
+    /// Streams ack progress until all callers have acked. Sends a response whenever the progress
+    /// changes, and every second otherwise.
     ///
     /// If set, `collection_permits` limits how many streams collect acks concurrently.
     pub(crate) fn acks(
@@ -69,9 +69,9 @@ impl Monitor {
             is_finished: false,
         };
 
-        // Compute each response in its own task, because the stream isn't polled while its client
-        // isn't reading. Unread peer responses would otherwise block the connections between
-        // replicas.
+        // The stream isn't polled while its client isn't reading. That could leave responses from
+        // peers unread, blocking the connections between replicas. To avoid this, compute each
+        // stream item in its own task.
         Ok(stream::unfold(wait, |mut wait| async move {
             let next = tokio::spawn(async move {
                 let response = wait.next_response().await?;
@@ -118,8 +118,8 @@ impl AckWait {
             }
         };
 
-        // Until this replica applies the change, it may not know every member and could miss their
-        // callers, so it must not report completion.
+        // Don't report completion until this replica has applied the change. Before then, it may
+        // not know about every cluster member, and could miss a new member's callers.
         let is_behind = self.is_behind();
         let callers = collector
             .collect_after_acks(services, awaited_revision)
@@ -163,8 +163,8 @@ impl AckWait {
         }
 
         loop {
-            // A partitioned replica would never see acks from callers that have moved to other
-            // replicas.
+            // End the stream if this replica is partitioned. It would never see acks from callers
+            // that have moved to other replicas.
             if self.last_sent.is_some() && self.monitor.callers.server_state.is_isolated() {
                 self.is_finished = true;
                 let reason = "the replica has no leader; try another replica";

@@ -46,12 +46,13 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 struct Deliveries {
     /// Pending alarm events. Rollout events are queued in the registry instead.
     alarms: AlarmQueue,
-    /// In-flight deliveries, each of which returns its event's subject.
+    /// In-flight deliveries. Each task returns the subject of the event it handled.
     tasks: JoinSet<String>,
     /// Subjects that have a delivery in flight.
     busy_subjects: BTreeSet<String>,
-    /// The subject and revision of each queued rollout event that has already been logged as too
-    /// old or about to be displaced.
+    /// Queued rollout events that already have a logged warning, identified by subject and
+    /// revision. The warning says that the event is too old or is about to be pushed out of a full
+    /// queue.
     warned_events: BTreeSet<(String, u64)>,
 }
 
@@ -63,8 +64,8 @@ pub(crate) async fn run(monitor: &Arc<Monitor>) {
 
     let mut ticks = ticks(TICK);
     let mut deliveries = Deliveries::default();
-    // The subscription starts with the alarms already firing, which the previous leader may not
-    // have sent.
+    // The subscription first yields the alarms that are already firing. The previous leader may not
+    // have sent those alarms to the webhook.
     let mut changes = monitor.subscribe_to_alarms();
     loop {
         ticks.tick().await;

@@ -30,8 +30,8 @@ pub(crate) struct ConnectionLimit {
     sockets: Arc<Semaphore>,
     /// Additional permits reserved for each peer's host.
     reserved: Mutex<VecDeque<(IpAddr, Arc<Semaphore>)>>,
-    /// Pending TLS handshakes. Each also holds a `sockets` permit, which is released if it's
-    /// evicted.
+    /// Pending TLS handshakes. Each handshake also holds a `sockets` permit, so evicting a
+    /// handshake frees a socket.
     handshakes: EvictionPool,
     /// Tenant connections. This pool is smaller than `sockets`, leaving room for operators,
     /// replicas and handshakes.

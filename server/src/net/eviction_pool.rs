@@ -64,8 +64,9 @@ impl EvictionPool {
 
     /// Acquires a permit for a long-lived connection.
     ///
-    /// Only evicts if the victim would be left with at least as many permits as `owner`, which
-    /// keeps clients from endlessly evicting each other.
+    /// If the pool is full, this takes a permit from another owner, but only if that owner would
+    /// still have at least as many as `owner`. The restriction keeps clients from endlessly
+    /// evicting each other.
     pub(super) async fn acquire_fair_share(&self, owner: Owner) -> Option<Permit> {
         let held = self
             .holders
@@ -111,8 +112,8 @@ impl EvictionPool {
         })
     }
 
-    /// Evicts the oldest permit of the owner with the most permits, provided that this owner has
-    /// more than `threshold` permits. Returns whether a permit was evicted.
+    /// Finds the owner with the most permits and, if it has more than `threshold`, evicts its
+    /// oldest permit. Returns whether a permit was evicted.
     fn evict_above(&self, threshold: usize) -> bool {
         let mut holders = self.holders.lock();
         let owners = holders.permits_by_owner.values_mut();
@@ -149,8 +150,8 @@ impl Drop for Permit {
     }
 }
 
-/// Waits for an evicted connection to close, then takes its permit. This ensures that its socket
-/// and memory are freed first.
+/// Waits for an evicted connection to close, then takes its permit. Waiting ensures that the old
+/// socket and its memory are freed before the new connection proceeds.
 pub(super) async fn wait_for_evicted(permits: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
     let acquired = timeout(EVICTION_TIMEOUT, Arc::clone(permits).acquire_owned());
     match acquired.await {

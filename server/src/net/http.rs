@@ -78,8 +78,9 @@ impl Http {
                     .title_case_headers(matches!(self.port, Port::Eureka { .. }))
                     .header_read_timeout(IDLE_TIMEOUT)
                     .max_buf_size(HEAD_BYTES_MAX)
-                    // Without vectored writes, each connection copies bodies into a buffer that it
-                    // never shrinks, and a Eureka list can be hundreds of kilobytes.
+                    // Without vectored writes, hyper copies response bodies into a per-connection
+                    // buffer that never shrinks. That wastes memory, since a Eureka response can be
+                    // hundreds of kilobytes.
                     .writev(true)
                     .serve_connection(socket, service),
             ),
@@ -92,7 +93,8 @@ impl Http {
             () = self.draining.cancelled() => {}
         }
 
-        // Let in-flight requests complete while the client reconnects for new ones.
+        // Let in-flight requests complete. The client will open another connection for new
+        // requests.
         match served.as_mut().as_pin_mut() {
             Either::Left(http2) => http2.graceful_shutdown(),
             Either::Right(http1) => http1.graceful_shutdown(),

@@ -101,9 +101,9 @@ impl Acceptor {
 impl Listener {
     async fn accept(self: &Arc<Self>, sockets: &mut TcpListener) {
         loop {
-            // Accept one connection per scheduler pass, like nginx's `multi_accept off`. Running
-            // thousands of handshakes concurrently would slow them all down and delay keepalives on
-            // existing connections, whereas waiting in the accept queue is free.
+            // Accept one connection per scheduler pass, like nginx's `multi_accept off`. Thousands
+            // of concurrent handshakes would slow each other down and delay keepalives on existing
+            // connections. A connection costs nothing while it waits in the accept queue.
             yield_now().await;
 
             // Unlike Tokio's `accept`, axum's backs off and retries on errors, such as running out
@@ -237,8 +237,9 @@ impl Listener {
         };
         permits.handshake = None;
 
-        // Revoking a certificate or removing a CA only closes registered connections. Check the
-        // client again after registering it, in case either happened during the handshake.
+        // The certificate may have been revoked, or its CA removed, during the handshake. Those
+        // events only close connections that are already registered, so register this connection
+        // and then check the client again.
         let entry = acceptor.connections.add(client);
         let after = tls.credentials.current();
         let is_trusted = Arc::ptr_eq(&before, &after) || entry.client.is_accepted_by(&after);

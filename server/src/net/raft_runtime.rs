@@ -33,8 +33,8 @@ pub(super) fn adopt(socket: &mut ServerStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Wraps `routes` to run everything except Raft messages on `runtime`, since other requests may be
-/// slow.
+/// Wraps `routes` so that only Raft messages are handled on the current runtime. Other requests may
+/// be slow, so they're moved to `runtime`.
 pub(super) fn offload_non_raft(routes: Routes, runtime: Handle) -> Routes {
     let respond = service_fn(move |request: Request<axum::body::Body>| {
         let peer_method = request.uri().path().strip_prefix(PEER_PATH);

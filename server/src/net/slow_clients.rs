@@ -17,8 +17,8 @@ use crate::net::admission::pressure_level::MemoryPressure;
 
 /// A timeout for writes to a socket that stays full.
 ///
-/// When a ping times out, the HTTP/2 server writes a GOAWAY frame before closing the connection.
-/// That write would block as well, so the ping timeout alone isn't enough.
+/// The ping timeout can't close such a connection. When a ping times out, the HTTP/2 server first
+/// tries to write a GOAWAY frame, and that write also blocks.
 #[derive(Debug)]
 pub(super) struct UnresponsiveTimeout {
     /// The deadline for the blocked write. Only set while the socket is full.
@@ -26,8 +26,9 @@ pub(super) struct UnresponsiveTimeout {
     last_read: Instant,
 }
 
-/// Waits until the client fails to clear a response backlog in time while memory pressure is
-/// critical.
+/// Completes when the client should be disconnected for reading too slowly. That happens if memory
+/// pressure is critical and the client doesn't clear its response backlog within
+/// `CATCH_UP_TIMEOUT`.
 ///
 /// Never completes for an idle connection.
 pub(super) async fn wait_until_too_slow(connection: &Connection) {

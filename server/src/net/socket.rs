@@ -1,11 +1,11 @@
 //! A socket wrapper that coalesces small writes and times out unresponsive clients.
 //!
-//! Without a timeout, a connection that never sends a request would hold its permit forever,
-//! because HTTP/2 pings only start after the preface and HTTP/1.1 has none.
+//! Without a timeout, a connection that never sends a request would hold its permit forever. Pings
+//! don't help: HTTP/2 only sends them after the preface, and HTTP/1.1 doesn't have them.
 //!
 //! When a change fans out to hundreds of streams on one connection, each stream wakes the
-//! connection's task, which would cost a system call and a packet per update. To batch them, the
-//! first write yields until the other ready tasks have run.
+//! connection's task. Writing every update immediately would cost a system call and a packet each.
+//! To batch the updates, the first write yields until the other ready tasks have run.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -116,8 +116,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // The connection's task starts every poll with a read, so a read after a flush marks a new
-        // poll, whose first write should yield again.
+        // The connection's task starts every poll with a read, so a read after a flush means that a
+        // new poll has begun. Reset the state so that the first write in this poll yields.
         if self.flush == Flush::Flushed {
             self.flush = Flush::Idle;
         }
@@ -164,9 +164,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
 
     /// Returns `false` until the first request, to make h2 coalesce small messages.
     ///
-    /// h2 checks this once during setup. Without vectored writes, it copies messages of up to 1 KiB
-    /// into a single buffer. With them, every message over 256 bytes costs a system call, which
-    /// includes most deltas.
+    /// h2 calls this once during setup. Without vectored writes, it copies messages of up to 1 KiB
+    /// into a single buffer. With vectored writes, every message over 256 bytes costs a system
+    /// call, and most view deltas are that large.
     fn is_write_vectored(&self) -> bool {
         self.opening.is_none() && self.socket.is_write_vectored()
     }

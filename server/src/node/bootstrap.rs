@@ -1,14 +1,14 @@
 //! Creates or joins a cluster the first time a replica starts.
 //!
 //! Until it has a cluster, a replica only serves `Identify` and health checks, and polls its peers
-//! with `Identify`. This also detects an accidentally wiped data directory, because peers know the
-//! replica under a different disk ID. Such a replica could vote twice in one term, so it waits for
-//! `trimtab cluster readmit`.
+//! with `Identify`. If the peers know the replica under a different disk ID, its data directory has
+//! been wiped. The replica has then forgotten its votes and could vote twice in one term, so it
+//! waits for `trimtab cluster readmit`.
 //!
-//! Before creating a single-member cluster, a replica listens for 1.2 seconds in case members of a
-//! former cluster are still trying to reach it. If they are, it waits to be readmitted instead. If
-//! they only make contact later, it abandons the new registry and rejoins them (see
-//! `older_cluster`).
+//! Before creating a single-member cluster, a replica listens for 1.2 seconds for messages from a
+//! cluster that it used to belong to. If a message arrives, the replica waits to be readmitted
+//! instead. If the former cluster only makes contact later, the replica abandons its new registry
+//! and rejoins that cluster (see `older_cluster`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,10 +43,10 @@ use server::BootstrapServer;
 /// Interval between rounds of `Identify` requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long to listen for a former cluster before creating a single-member one.
+/// How long to listen for messages from a former cluster before creating a single-member cluster.
 ///
-/// A leader sends heartbeats every 100 ms and reconnects after 500 ms, and a leaderless member
-/// requests votes at least once a second.
+/// This is long enough to hear from a running member. A leader sends heartbeats every 100 ms and
+/// reconnects after 500 ms. A member with no leader requests votes at least once a second.
 const FORMER_CLUSTER_WAIT: Duration = Duration::from_millis(1_200);
 
 /// The result of a successful bootstrap.
@@ -73,8 +73,9 @@ pub async fn bootstrap(
 ) -> Result<Bootstrapped, BootstrapError> {
     let identity = storage.identity();
     if identity.cluster_id != 0 {
-        // The directory already belongs to a cluster, so any rejoin marker is stale. One is left
-        // behind if the replica started with an empty directory and its data was later put back.
+        // The directory already belongs to a cluster, so any rejoin marker is stale. A marker can
+        // be left over if the replica once started with an empty directory and an operator later
+        // put the data back.
         markers.remove_rejoin()?;
         return Ok(Bootstrapped {
             listener,
@@ -100,8 +101,8 @@ pub async fn bootstrap(
     match decision {
         Decision::Create(initial_members) => {
             start::bootstrap(storage, &initial_members)?;
-            // A former cluster may still know this address. The marker lets the replica abandon the
-            // new cluster if one of those members makes contact.
+            // This replica may have belonged to another cluster before it lost its data. The marker
+            // lets it abandon the new cluster if a member of the former cluster makes contact.
             if initial_members.len() == 1 && !is_new_address {
                 markers.write_new(cluster_id(&initial_members))?;
             }
@@ -191,7 +192,7 @@ async fn wait_for_former_cluster(
     } else {
         Duration::ZERO
     };
-    server.set_waiting_for("possible contact from a former cluster");
+    server.set_waiting_for("received a message that may be from a previous cluster");
     let member = server
         .wait_for_contact(cluster_id(initial_members), wait)
         .await?;
@@ -262,10 +263,12 @@ async fn poll_until_decided(
             }
         };
 
-        // A replica that advertises initial members is about to create its own cluster, so an
-        // existing cluster won't add it. Omit the initial members while waiting for admission. The
-        // response is rebuilt every round, so that replicas can still create a cluster if they all
-        // lose their data in turn.
+        // Listing initial members tells peers that this replica is about to create its own cluster,
+        // and an existing cluster refuses to add such a replica. Omit the list while waiting for
+        // admission.
+        //
+        // Rebuild the response every round so that the list can reappear. Otherwise, replicas that
+        // all lost their data one after another could never create a new cluster.
         let mut response = identify_response(replica, initial);
         let waiting_for = match decision {
             Decision::Wait(waiting_for) => waiting_for,

@@ -31,7 +31,7 @@ pub(super) struct EventDispatcher {
     pub(super) timeline: Arc<Timeline>,
     pub(super) tls: Option<Arc<TlsSettings>>,
     pub(super) connections: OpenConnections,
-    /// When this replica started, which is the time origin for `disruptions`.
+    /// When this replica started. Times in `callers.disruptions` are measured from this instant.
     pub(super) started: Instant,
     /// The revision as of the last event batch or snapshot, used to detect route changes.
     pub(super) published: Revision,

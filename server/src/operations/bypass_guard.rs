@@ -1,4 +1,5 @@
-//! Rejects a teardown while the group's own metrics show traffic that no caller reports.
+//! Rejects a teardown while a group's own metrics show that it's serving requests, even though no
+//! caller has reported sending any.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use crate::operations::scrape::Endpoint;
 /// out an attempt after 2.5 s.
 const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
 
-/// A group whose own metrics show requests that probes don't explain.
+/// The error for a group whose own metrics show more requests than health probes could account for.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{service} {group} is still serving traffic: its metrics show {} requests in \

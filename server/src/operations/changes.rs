@@ -128,7 +128,7 @@ impl Operations {
         })
     }
 
-    /// Tears down a group. Unless forced, rejects the request while callers may still be using it.
+    /// Tears down a group. Unless forced, fails if callers may still be using the group.
     pub(crate) async fn teardown(
         &self,
         client: Principal,
@@ -153,8 +153,8 @@ impl Operations {
             "teardown requested"
         );
 
-        // Do a dry run before the guards, because the state machine gives a more precise error when
-        // both would reject the teardown.
+        // Do a dry run before running the guards. If both the state machine and a guard would
+        // reject the teardown, the state machine's error is more precise.
         let planned = self
             .execute_as(&client, Command::Teardown(command.clone()), true)
             .await?;
@@ -291,8 +291,8 @@ impl Operations {
         client: &Principal,
         shift: &Shift,
     ) -> Result<(Option<String>, Vec<String>), Status> {
-        // Skip services with a live rollout. Either the state machine rejects the shift with a
-        // better error, or the shift is a fix that must not be blocked.
+        // Skip services with a live rollout. For those services, either the state machine rejects
+        // the shift with a better error, or the shift is a fix that this guard must not block.
         let registry = self.cluster.raft.registry();
         let services: Vec<ServiceName> = shift
             .shifts
@@ -337,10 +337,10 @@ impl Operations {
             return Ok((None, warnings));
         }
 
-        // The guard needs the resulting weights, which a request for an even share doesn't specify.
-        // A dry run computes them, and also reveals whether this is a retry of a shift that was
-        // already applied. Force the dry run to skip the other guards, which still apply to the
-        // real command.
+        // The error rate guard needs the resulting weights, but a request for an even share doesn't
+        // specify them. A dry run computes the weights, and also reveals whether this request
+        // retries a shift that was already applied. Set `force` so that the dry run skips the other
+        // guards. They still apply to the real command.
         let mut plan = shift.clone();
         plan.change.force = true;
         let changes = match self.execute_as(client, Command::Shift(plan), true).await? {
@@ -422,7 +422,7 @@ impl Operations {
     /// Rejects a teardown while callers may still be using the group, and otherwise returns any
     /// warnings.
     ///
-    /// Also pins `teardown` to the route revision that was checked.
+    /// If `teardown.expected` is unset, sets it to the route revision that was checked.
     async fn check_unused(
         &self,
         teardown: &mut Teardown,
@@ -457,8 +457,8 @@ impl Operations {
 
         let mut services = vec![teardown.service.clone()];
         services.extend(teardown.service.for_group(&teardown.group));
-        // Query in-flight requests before load, so that a request that completes in between shows
-        // up in at least one of them.
+        // Query in-flight requests before querying load. That way, a request that completes between
+        // the two queries appears in at least one of the results.
         let callers = self.callers.ack_collector.collect(&services).await;
         let load = self.monitor.load(&services, QUERY_TIMEOUT).await;
 

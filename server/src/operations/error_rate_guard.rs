@@ -25,7 +25,8 @@ pub(crate) struct GuardResult {
     pub(crate) warnings: Vec<String>,
 }
 
-/// Returns `true` if any weight change could trigger a rejection or warning.
+/// Returns `true` if `evidence` shows a problem that could make the guard reject, or warn about,
+/// some weight change.
 pub(crate) fn has_findings(evidence: &Evidence<'_>) -> bool {
     let groups: Vec<GroupName> = evidence
         .view
@@ -82,8 +83,8 @@ pub(crate) fn check(
 
 /// Returns `true` if a finding about `group` should block the change.
 ///
-/// An operator who returns to an older release is probably fixing an outage, so that is only
-/// blocked by errors from the last few seconds.
+/// An operator who shifts traffic back to an older release is probably fixing an outage. Such a
+/// shift is only blocked by errors from the last few seconds.
 fn should_reject(finding: &Finding, group: &GroupName, service: &Service) -> bool {
     let fails_now = finding.is_recent && finding.subject.kind() == Kind::ReleaseHighErrorRate;
     finding

@@ -42,7 +42,7 @@ impl Operations {
             .instances()
             .filter(|instance| requested_id.is_empty() || instance.id().as_str() == requested_id);
 
-        // Prefer instances with a metrics endpoint, and then ready ones.
+        // Prefer an instance with a metrics endpoint. Break ties by preferring a ready instance.
         let instance = instances.min_by_key(|instance| {
             (
                 Endpoint::from_instance(instance).is_err(),
@@ -170,7 +170,7 @@ fn process_rows(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> 
             &counter.series,
             "counters",
             value(Metric::Named(index)),
-            "check the metric name, which matches no series",
+            "check the metric name; no series matches it",
         );
         if row.found == "0" {
             row.advice = "the counter is still zero, or no series matches these labels".to_owned();

@@ -71,8 +71,9 @@ impl Operations {
         dry_run: bool,
     ) -> Result<Outcome, Status> {
         if let Some(deployer) = &client.deployer {
-            // Authorization reads local state. Without a barrier, a follower could miss a rollout
-            // that just started and fail to check its other services.
+            // Authorization reads local state. Without a read barrier, a follower could miss a
+            // rollout that just started, and so not check the client's permission for the rollout's
+            // other services.
             self.cluster.raft.operator_read_barrier().await?;
             authorize(deployer, &self.cluster.raft.registry(), &mut command).inspect_err(
                 |status| debug!(reason = status.message(), "deployer permission denied"),
@@ -91,7 +92,7 @@ fn authorize(
 ) -> Result<(), Status> {
     if deployer.deployer_source.is_some() && !is_allowed_for_sources(command) {
         let message = format!(
-            "{} may only run rollouts, switches and teardowns",
+            "{} can only run rollouts, switches and teardowns",
             deployer.name()
         );
         return Err(deployer.deny("Change", None, message));
@@ -104,8 +105,8 @@ fn authorize(
         let mut canaries = rollout.into_iter().flat_map(|rollout| &rollout.canaries);
         canaries.try_for_each(|canary| require_owner(deployer, registry, &canary.service, &context))
     };
-    // Changing weights ends a live rollout for all of its services and may roll them back, so the
-    // client must own them all.
+    // Changing one service's weights ends the live rollout for every service in that rollout, and
+    // may roll those services back. The client must therefore own all of them.
     let require_for_weights =
         |service: &ServiceName| require_with_rollout(service, registry.rollouts().live(service));
 
@@ -131,8 +132,8 @@ fn authorize(
             let newest = registry.rollouts().for_service(&request.service).next();
             require_with_rollout(&request.service, newest)?;
 
-            // Check the release before calling `pin_rollout`, which adds a rollout ID to the
-            // request. Otherwise, the check would assume that the client had chosen that rollout.
+            // Call `check_release` before `pin_rollout`, which adds a rollout ID to the request.
+            // Otherwise, `check_release` would assume that the client had supplied the ID.
             if let Some(newest) = newest {
                 registry
                     .check_release(newest, request)
@@ -152,7 +153,8 @@ fn authorize(
     }
 }
 
-/// Denies a teardown that could delete the service and its history, as `forget` does.
+/// Denies a deployer's teardown if it could have the same effect as `forget`, deleting the service
+/// and its history.
 fn require_service_survives(
     deployer: &ClientConnection,
     registry: &Registry,
@@ -168,15 +170,16 @@ fn require_service_survives(
         .ok_or_else(|| from_rejection(Missing::Service(name.clone()).into()))?;
     if service.weight(&request.group) > 0 {
         let message = format!(
-            "{} may not tear down {} while it has weight: deleting {name} requires operator/NAME",
+            "{} cannot tear down {} while it has weight: deleting {name} requires operator/NAME",
             deployer.name(),
             request.group
         );
         return Err(deployer.deny("Change", Some(name.as_str()), message));
     }
 
-    // Pin the route that was checked, or a concurrent switch could give the group weight before
-    // the teardown is applied. An older revision is left for the state machine to reject.
+    // Require the route to stay at the revision that was checked. Otherwise, a concurrent switch
+    // could give the group weight before the teardown is applied. If the request already expects an
+    // older revision, the state machine will reject the request.
     let current = service.route_revision();
     let expected = *request.expected.get_or_insert(current);
     if expected > current {
@@ -238,12 +241,12 @@ fn require_owner(
         return Ok(());
     };
 
-    let message = format!("source {source} may not change {name}{context}: {problem}");
+    let message = format!("source {source} is not allowed to change {name}{context}: {problem}");
     Err(client.deny("Change", Some(name.as_str()), message))
 }
 
-/// Pins `request` to the rollout that was authorized, so that it can't affect one that starts
-/// later.
+/// Sets the request's `expected_id` to the rollout that was authorized, so that the request can't
+/// affect a rollout that starts later.
 fn pin_rollout(request: &mut UpdateRollout, checked: Option<&Rollout>) -> Result<(), Status> {
     let rejection = match checked.map(|rollout| rollout.id) {
         Some(id) if request.expected_id.is_none_or(|expected| expected <= id) => {

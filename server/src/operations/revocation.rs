@@ -49,8 +49,8 @@ impl Operations {
             },
             reason: Reason::parse(&request.reason).map_err(from_invalid)?,
             at: wall_clock::now(),
-            // Operators and replicas can register instances of any service, and could use those
-            // instances to block their own revocation, so always force it.
+            // Always force the revocation of an operator or replica. They can register instances of
+            // any service, and could otherwise use those instances to block their own revocation.
             force: request.force
                 || identities
                     .iter()
@@ -148,11 +148,12 @@ async fn count_connections(operations: &Operations, identities: &[Identity]) -> 
         .sum()
 }
 
-/// Filters `identities` to those that have a role, since no others can authenticate.
+/// Keeps only the identities that have a role, since an identity without a role can't authenticate.
 ///
 /// # Errors
 ///
-/// Fails if none has a role, so that revoking a misspelled identity doesn't appear to succeed.
+/// Fails if no identity has a role, so that revoking a misspelled identity doesn't appear to
+/// succeed.
 fn filter_by_role(
     operations: &Operations,
     identities: Vec<Identity>,
@@ -186,7 +187,8 @@ fn is_operator_or_replica(operations: &Operations, identity: &Identity) -> bool 
     matches!(role, Some(Role::Operator(_) | Role::Replica(_)))
 }
 
-/// Rejects revoking a cluster member, which would cut it off from Raft.
+/// Fails if `identity` belongs to a cluster member, because revoking the identity would cut that
+/// member off from Raft.
 fn ensure_not_member(operations: &Operations, identity: &Identity) -> Result<(), Status> {
     let Some(tls) = operations.net.tls.as_deref() else {
         return Ok(());

@@ -43,8 +43,8 @@ struct FinishedScrape {
     result: Result<Scrape, ScrapeError>,
 }
 
-/// Discards the controller when the term ends or the loop panics, which could leave it half
-/// updated. The next controller resumes from the stored checkpoints.
+/// Discards the controller when the leader term ends or the rollout loop panics. A panic could
+/// leave the controller half updated. The next controller resumes from the stored checkpoints.
 struct AnalysisGuard(Arc<Mutex<Option<Controller>>>);
 
 impl Drop for AnalysisGuard {
@@ -58,8 +58,8 @@ pub(crate) async fn run(operations: Arc<Operations>, term: u64) {
     *operations.monitor.analysis.lock() = Some(Controller::new(term));
     let _analysis_guard = AnalysisGuard(Arc::clone(&operations.monitor.analysis));
 
-    // Queries, commits and teardowns run in separate tasks, so that a slow one does not delay the
-    // analysis.
+    // Queries, commits and teardowns can be slow, so they run in separate tasks to avoid delaying
+    // the analysis.
     let mut tasks = JoinSet::new();
     let mut scrapes = Scrapes::new();
     let mut ticks = ticks(TICK);
@@ -100,7 +100,7 @@ fn spawn_decision(operations: Arc<Operations>, decision: Decision, tasks: &mut J
                 to = ?command.to,
                 cause = ?command.finding.cause,
                 reason = command.finding.message.as_str(),
-                "rollout move decided"
+                "rollout transition selected"
             );
 
             tasks.spawn(propose(operations, command).in_current_span());
@@ -147,8 +147,8 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
     let degraded = operations.monitor.degraded_services();
     let analyze = move || {
         let mut controller = controller.lock();
-        // Blocking tasks can't be canceled, so this one may outlive its term. Don't feed a stale
-        // poll to the next term's controller.
+        // Blocking tasks can't be canceled, so this task may still be running after the leader term
+        // ends. Don't pass its outdated poll results to the next term's controller.
         let controller = controller
             .as_mut()
             .filter(|controller| controller.term() == term)?;
@@ -175,7 +175,8 @@ async fn tick(operations: &Operations, term: u64, scrapes: &mut Scrapes) -> Vec<
 }
 
 fn start_scrapes(operations: &Operations, mut targets: Vec<ScrapeTarget>, scrapes: &mut Scrapes) {
-    // Shuffle the targets, so that overload doesn't always skip the same instances.
+    // Some scrapes are skipped under overload. Shuffle the targets so that the same instances
+    // aren't skipped every time.
     targets.shuffle(&mut rand::rng());
     for mut target in targets {
         let scraper = Arc::clone(&operations.scraper);
@@ -199,8 +200,8 @@ fn due_queries(operations: &Operations) -> Vec<QueryTarget> {
 
 /// Returns the services whose polling callers haven't acked a recent change.
 ///
-/// Changes older than the polling window are ignored, because a caller that far behind raises an
-/// alarm instead.
+/// A change is recent if polling callers are still within the time they're allowed for an ack.
+/// Older changes are ignored, because a caller that far behind raises an alarm instead.
 async fn services_with_lagging_pollers(
     operations: &Operations,
     registry: &Registry,
@@ -240,7 +241,7 @@ async fn propose(operations: Arc<Operations>, command: MoveRollout) {
         term = command.term,
         from_revision = command.from.0,
         ?to,
-        "proposing a rollout move"
+        "proposing a rollout transition"
     );
 
     let result = operations
@@ -253,8 +254,8 @@ async fn propose(operations: Arc<Operations>, command: MoveRollout) {
     }
     match result {
         Ok(_) if to == Move::Stay => {}
-        Ok(_) => info!(rollout, ?to, reason, "rollout moved"),
-        Err(error) => debug!(rollout, ?to, %error, "failed to commit rollout move"),
+        Ok(_) => info!(rollout, ?to, reason, "rollout transition committed"),
+        Err(error) => debug!(rollout, ?to, %error, "failed to commit rollout transition"),
     }
 }
 

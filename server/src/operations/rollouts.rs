@@ -27,7 +27,7 @@ struct RolloutOutcome {
 }
 
 impl Operations {
-    /// Starts a rollout, or joins the one with the same canaries.
+    /// Starts a rollout, or joins a running rollout that has the same canaries.
     pub(crate) async fn start_rollout(
         &self,
         client: Principal,

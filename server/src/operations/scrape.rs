@@ -67,8 +67,9 @@ struct Pool {
 impl Scraper {
     /// Creates a scraper.
     ///
-    /// Only set `allows_loopback` if registration is restricted to local processes. A remote client
-    /// could otherwise make the replica send requests to its own loopback ports.
+    /// Only set `allows_loopback` if registration is restricted to local processes. Otherwise, a
+    /// remote client could register a loopback address and have scrapes sent to ports on the
+    /// replica's host.
     pub(crate) fn new(credentials: Option<Credentials>, allows_loopback: bool) -> Arc<Scraper> {
         Arc::new(Scraper {
             connector: Connector::new(credentials, allows_loopback),

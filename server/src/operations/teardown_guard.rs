@@ -15,8 +15,8 @@ pub(crate) const IDLE_FOR_DEFAULT: Duration = Duration::from_secs(30);
 
 /// How long to wait for a link's ack.
 ///
-/// Links ack within 20 seconds even if a caller in their region hangs, so a slower one is assumed
-/// to be partitioned and must not block deploys in this region.
+/// A link acks within 20 seconds even if a caller in its region hangs. A link that takes longer is
+/// assumed to be partitioned, and must not block deploys in this region.
 const LINK_ACK_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Maximum number of callers listed in a message.
@@ -64,7 +64,7 @@ impl TeardownCheck<'_> {
 
         if let Some(laggard) = acks.laggards.first() {
             return Err(InUse::Transient(format!(
-                "{} of {} callers of {service} haven't acked revision {} and may still use \
+                "{} of {} callers of {service} haven't acknowledged revision {} and may still use \
                  {group}, including {} (replica {}, revision {}). Wait for them to catch up",
                 acks.laggards.len(),
                 acks.callers,

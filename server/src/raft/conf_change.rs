@@ -33,8 +33,8 @@ use super::storage::error::readmit_steps;
 
 const WHAT: &str = "a membership change";
 
-/// Maximum number of entries that a learner can lag by and still be promoted. It can close this gap
-/// almost immediately, so the new quorum doesn't stall.
+/// Maximum lag, in entries, at which a learner can be promoted. The learner can close a gap this
+/// small almost immediately, so commits don't stall once it counts toward the quorum.
 pub const PROMOTE_LAG_MAX: u64 = 1_000;
 
 /// Maximum number of steps in one change, enough to replace every member.
@@ -310,7 +310,8 @@ impl fmt::Display for Change {
 }
 
 impl Change {
-    /// Returns the replica that this change removes or replaces, other than to readmit it.
+    /// Returns the replica that this change removes or replaces. A removal that is part of a
+    /// readmission doesn't count.
     pub(crate) fn removed_replica(&self) -> Option<ReplicaId> {
         match self {
             Self::Remove { id, .. } => Some(*id),

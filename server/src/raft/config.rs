@@ -12,8 +12,8 @@ pub const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Maximum total size of the entries in one message. The transport's limit leaves room for one more
-/// maximum-size entry.
+/// Maximum total size of the entries in one message. The transport's own size limit is higher,
+/// leaving room for one more maximum-size entry.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum number of unacknowledged messages per follower. These are resent if the connection
@@ -42,15 +42,16 @@ pub struct ReplicaConfig {
     pub election_ticks: usize,
     /// Number of entries to apply between snapshots.
     pub snapshot_count: u64,
-    /// Number of entries retained before a snapshot, for slightly lagging followers.
+    /// Number of entries to keep in the log even though a snapshot covers them. They let a slightly
+    /// lagging follower catch up without receiving the snapshot.
     pub trailing_entries: u64,
 }
 
 impl ReplicaConfig {
     /// Returns the default configuration.
     ///
-    /// A tick is 50 ms, heartbeats are sent every 2 ticks, and elections start after 10 to 20. A
-    /// snapshot is taken every 10,000 entries, and the last 2,000 are retained.
+    /// A tick is 50 ms. Heartbeats are sent every 2 ticks, and the election timeout is 10 to 20
+    /// ticks. A snapshot is taken every 10,000 entries, and the last 2,000 entries stay in the log.
     pub fn new(identity: Identity, incarnation: u64) -> Self {
         Self {
             id: identity.replica(),

@@ -65,11 +65,11 @@ impl ProposalId {
     }
 }
 
-/// Returns a committed entry's command, or `None` if it has none or was proposed in a different
-/// term.
+/// Returns the command in a committed entry. Returns `None` if the entry has no command, or if the
+/// command was proposed in a different term than the entry's.
 ///
-/// A delayed proposal can reach a later leader after its proposer has been told that it failed, so
-/// it must not take effect.
+/// The terms differ when a delayed proposal reaches a later leader. By then, the proposer may have
+/// been told that the proposal failed, so the command must not take effect.
 pub fn entry_command(entry: &Entry) -> Result<Option<Command>, EntryError> {
     let is_late = ProposalId::from_bytes(&entry.context).is_some_and(|id| id.term != entry.term);
     let has_command = entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty();

@@ -29,8 +29,8 @@ use crate::raft::storage::sync_times::SyncTimes;
 use crate::raft::transport::Peers;
 use crate::raft::transport::heartbeat::PeerState;
 
-/// How long a request waits for a leader, roughly one and a half elections. Client timeouts are
-/// longer so that clients see the resulting error.
+/// How long a request waits for a leader, roughly the time for one and a half elections. This is
+/// shorter than client timeouts, so that clients receive a no-quorum error instead of timing out.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for an accepted proposal to be committed and applied locally.
@@ -41,15 +41,15 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for a linearizable revision read, slightly longer than an election.
 ///
-/// Every operator command starts with this read, so it must fail while the client still has time to
-/// try another replica.
+/// Every operator command starts with this read. The timeout is short so that the client still has
+/// time to try another replica.
 const REVISION_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Backoff between proposal attempts. Kept short because elections finish quickly.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
-/// Maximum total weight of queued client requests. Limiting this to a few rounds' worth bounds
-/// queueing delay.
+/// Maximum total weight of queued client requests (see `Input::weight`). The Raft thread can
+/// process this much in a few rounds, which keeps queueing delay short.
 pub(super) const CLIENT_WEIGHT_MAX: usize = 3_072;
 
 /// Maximum number of concurrent registry reads, which leaves CPU time for Raft messages and
@@ -128,8 +128,9 @@ impl Handle {
         self.inner.commit_seconds.clone()
     }
 
-    /// Returns whether the local registry may be stale, either because there's no known leader or
-    /// because the process stalled long enough for a new one to be elected.
+    /// Returns whether the local registry may be stale. That's the case if no leader is known, or
+    /// if this process stalled for long enough that the other replicas could have elected a new
+    /// leader.
     pub fn may_be_stale(&self) -> bool {
         let detector = &self.inner.shared.stall_detector;
         detector.is_stalled(std::time::Instant::now()) || !self.inner.status.borrow().has_leader()
@@ -226,8 +227,8 @@ impl Handle {
         Ok(results)
     }
 
-    /// Proposes a lease expiry command, ahead of client proposals and exempt from their overload
-    /// limits.
+    /// Proposes a lease expiry command. Expiries go ahead of client proposals and are exempt from
+    /// the overload limits for clients.
     ///
     /// # Errors
     ///
@@ -381,7 +382,8 @@ impl Handle {
         match timeout_at(deadline, response).await {
             Ok(Ok(response)) => {
                 let ProposalResult { index, result } = response?;
-                // The index links the caller's span to the proposal's span on the Raft thread.
+                // Log the entry's index, so that this request's trace can be matched with the
+                // proposal's span on the Raft thread.
                 tracing::debug!(index, "proposal completed");
                 result.map_err(ProposeError::Rejected)
             }
@@ -439,8 +441,8 @@ impl Handle {
     fn queue(&self, input: Input, priority: Priority) -> Result<(), ProposeError> {
         let queued_weight = &self.inner.shared.queued_client_weight;
         let weight = input.weight();
-        // Reserve the weight before checking it, so that concurrent requests can't claim the same
-        // capacity. The reservation is released below on failure.
+        // Add this input's weight before checking the total, so that concurrent requests can't
+        // claim the same capacity. The weight is subtracted again if the input can't be queued.
         let prior_weight = queued_weight.fetch_add(weight, Ordering::Relaxed);
         let queued =
             if weight == 0 || prior_weight + weight <= priority.queue_capacity(CLIENT_WEIGHT_MAX) {

@@ -23,8 +23,8 @@ pub fn bootstrap_state(initial_members: &BTreeMap<ReplicaId, Member>) -> Persist
     bootstrap_state_with(initial_members, &registry, 0)
 }
 
-/// Like [`bootstrap_state`], but starts from a registry restored from cluster `restored_from`, at
-/// that registry's log position.
+/// Like [`bootstrap_state`], but starts from an existing `registry` and its log position.
+/// `restored_from` is the ID of the cluster that the registry was saved from.
 pub fn bootstrap_state_with(
     initial_members: &BTreeMap<ReplicaId, Member>,
     registry: &Registry,

@@ -29,10 +29,11 @@ pub struct Log {
     /// The last compacted entry, which immediately precedes `entries`.
     base: LogPosition,
     entries: VecDeque<Entry>,
-    /// The log index at which each member was added. A member is never sent a snapshot older than
-    /// this.
+    /// The log index at which each member was added. A member is never sent a snapshot that was
+    /// taken before it joined.
     join_indexes: BTreeMap<ReplicaId, u64>,
-    /// Set when Raft requests a snapshot for a member and the latest one is too old.
+    /// Set when Raft wants to send a member a snapshot, but the latest snapshot is too old for that
+    /// member.
     needs_newer_snapshot: Cell<bool>,
 }
 
@@ -84,8 +85,8 @@ impl Log {
         self.needs_newer_snapshot.get()
     }
 
-    /// Appends persisted entries, first truncating any existing entries at or after their starting
-    /// index.
+    /// Appends persisted entries. Existing entries at or after the first new entry's index are
+    /// discarded.
     pub fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first() else {
             return;
@@ -132,8 +133,9 @@ impl Log {
         Some(self.entry(index)?.term)
     }
 
-    /// Returns how far the log can be compacted after a snapshot at `applied`, retaining at most
-    /// `entries` entries and `bytes` bytes before the snapshot.
+    /// Returns the last entry to discard after taking a snapshot at index `applied`. Some of the
+    /// entries that the snapshot covers are kept: at most `entries` of them, totaling at most
+    /// `bytes`.
     pub fn compaction_point(&self, applied: u64, entries: u64, bytes: u64) -> Option<LogPosition> {
         let mut index = applied;
         let mut kept_bytes = 0;
@@ -220,9 +222,9 @@ impl raft::Storage for Log {
     /// and read from disk when the message is sent.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let metadata = self.snapshot.get_metadata();
-        // The receiver would ignore a snapshot that doesn't list it as a member. A snapshot from
-        // before the receiver joined may instead list a previous replica with the same ID. In both
-        // cases, Raft has to wait for a newer snapshot.
+        // The snapshot must have been taken after the receiver joined. An older snapshot either
+        // omits the receiver, which would then ignore it, or lists a previous replica with the same
+        // ID. In both cases, Raft has to wait for a newer snapshot.
         let join_index = self
             .join_indexes
             .get(&ReplicaId(to))

@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 
 use raft::eraftpb::{Entry, SnapshotMetadata};
 
-/// Number of hashes to retain. A replica that lags further than this is compared once it catches
-/// up.
+/// Number of hashes to retain. If a replica lags by more entries than this, its log can't be
+/// checked until it catches up.
 const HASHES_MAX: usize = 16_384;
 
 /// The cumulative log hash at each recently applied index.

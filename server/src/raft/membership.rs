@@ -1,8 +1,8 @@
 //! Cluster membership and the cluster ID.
 //!
 //! A member is identified by its replica ID *and* its disk ID, a random number generated when its
-//! data directory is created. This keeps a replica that restarts with an empty directory from being
-//! mistaken for the one that voted earlier.
+//! data directory is created. A replica that restarts with an empty directory has forgotten its
+//! votes, and the new disk ID keeps peers from mistaking it for the original member.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +24,8 @@ pub const MEMBERS_MAX: usize = 32;
 /// Maximum address length, enough for a DNS name and a port.
 pub const ADDRESS_BYTES_MAX: usize = 261;
 
-/// Number of removed disks to remember. Replicas removed earlier are still rejected, just without a
-/// specific reason.
+/// Number of removed members to remember. A member that has dropped off the list is still rejected,
+/// but the error doesn't say that it was removed.
 const REMOVED_MAX: usize = 64;
 
 /// The membership recorded in the log, which is identical on all replicas at the same applied
@@ -37,7 +37,8 @@ pub struct Membership {
     /// The [`REMOVED_MAX`] most recently removed members, oldest first.
     #[prost(message, repeated, tag = 2)]
     removed: Vec<Removed>,
-    /// The ID of the cluster whose snapshot this one was restored from, or 0 if none.
+    /// If this cluster was restored from a snapshot, the ID of the cluster that saved the snapshot.
+    /// Otherwise 0.
     #[prost(fixed64, tag = 3)]
     restored_from: u64,
 }
@@ -93,12 +94,12 @@ pub enum Sender {
     Unknown,
 }
 
-/// Returns whether the membership could have changed without replica `id`, given the `roles` it
-/// last applied.
+/// Returns whether the other replicas could have changed the membership while replica `id` was
+/// down. `roles` is the last configuration that `id` applied.
 ///
-/// That's possible if the other voters form a quorum, which is always the case when `id` is a
-/// learner. One other learner is counted as a voter, because `id` may have stored that learner's
-/// promotion without learning that it committed.
+/// They could have if the other voters form a quorum, which is always true when `id` is a learner.
+/// One of the other learners also counts as a voter. That's because `id` may have stored the
+/// learner's promotion but never heard that the promotion committed.
 pub fn could_change_without(id: ReplicaId, roles: &ConfState) -> bool {
     let may_be_promoted = roles.learners.iter().find(|learner| **learner != id.0);
     let voters = || roles.voters.iter().chain(may_be_promoted);
@@ -139,7 +140,8 @@ impl Membership {
         membership
     }
 
-    /// Returns the ID of the cluster whose snapshot this one was restored from, or 0 if none.
+    /// If this cluster was restored from a snapshot, returns the ID of the cluster that saved the
+    /// snapshot. Otherwise returns 0.
     pub fn restored_from(&self) -> u64 {
         self.restored_from
     }
@@ -177,8 +179,8 @@ impl Membership {
 
     /// Classifies a Raft message's sender.
     ///
-    /// Until the first snapshot arrives, every sender is treated as a member so that the leader can
-    /// deliver it.
+    /// A joining replica knows no members until it receives its first snapshot. Until then, it
+    /// treats every sender as a member so that the leader can deliver the snapshot.
     pub fn sender(&self, id: ReplicaId, disk_id: u64) -> Sender {
         if self.is_empty() || self.has(id, disk_id) {
             Sender::Member
@@ -361,8 +363,8 @@ pub(super) fn conf_state_violation(conf: &ConfState) -> Option<&'static str> {
     None
 }
 
-/// Returns the cluster ID, a nonzero XXH3-64 hash of the initial members' replica and disk IDs.
-/// Disk IDs are random, which makes it unique.
+/// Returns the cluster ID, a nonzero XXH3-64 hash of the initial members' replica and disk IDs. The
+/// cluster ID is unique because disk IDs are random.
 pub fn cluster_id(initial_members: &BTreeMap<ReplicaId, Member>) -> u64 {
     let mut bytes = Vec::with_capacity(initial_members.len() * 16);
     for (id, member) in initial_members {

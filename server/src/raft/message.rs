@@ -101,8 +101,8 @@ pub fn check_entries(saved: &PersistedState) -> Result<(), MessageError> {
     saved.entries.iter().try_for_each(check_entry)
 }
 
-/// Parses a message type, rejecting those that are local to a replica. `MsgTransferLeader` counts
-/// as local because only the leader initiates transfers.
+/// Parses a message type, rejecting types that replicas never send to each other. That includes
+/// `MsgTransferLeader`, because only the leader itself initiates transfers.
 fn parse_peer_message_type(found: i32) -> Result<MessageType, MessageError> {
     match MessageType::try_from(found) {
         Err(_)
@@ -145,8 +145,8 @@ fn term_violation(kind: MessageType, message: &Message) -> Option<String> {
     (has_term != needs_term).then(|| format!("unexpected term {}", message.term))
 }
 
-/// Checks that a proposal's commands can be decoded, since committing one that can't would stop
-/// every replica.
+/// Checks that a proposal's commands can be decoded. An undecodable command would stop every
+/// replica if it were committed.
 fn proposal_violation(message: &Message) -> Option<String> {
     if !(1..=ENTRIES_PER_MESSAGE_MAX).contains(&message.entries.len()) {
         return Some(format!(

@@ -34,11 +34,11 @@ use crate::raft::ready::{
 };
 use crate::raft::storage::recovery::PersistedState;
 
-/// Log growth that forces a snapshot regardless of entry count. Bounds memory use, disk use and
-/// restart time.
+/// A snapshot is forced once the log has grown by this many bytes, regardless of the entry count.
+/// This bounds memory use, disk use and restart time.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
-/// Maximum total size of the entries retained before a snapshot.
+/// Maximum total size of the entries kept in the log even though a snapshot covers them.
 const TRAILING_BYTES_MAX: u64 = 16 << 20;
 
 /// How far a message's term can be ahead of the local term.
@@ -79,20 +79,21 @@ pub struct Replica {
     local_progress: LocalProgress,
     /// The latest hard state.
     ///
-    /// A commit index change alone usually doesn't trigger a write, so the copy on disk may lag.
-    /// It's always written along with new entries, though, because a replica that restarts with a
-    /// membership change in its log must know that the previous one committed. It would otherwise
-    /// count votes against an outdated configuration.
+    /// The copy on disk may lag, because a new commit index alone usually doesn't trigger a write.
+    /// However, the hard state is always written along with new entries. This matters when a
+    /// replica restarts with a membership change in its log: unless it knows that the previous
+    /// change committed, it counts votes against an outdated configuration.
     hard_state: HardState,
     /// The persisted commit index.
     saved_commit: u64,
-    /// Messages that could announce a membership change's commit, held back until the commit index
-    /// is persisted.
+    /// Messages that could tell peers that a membership change has committed. They're held back
+    /// until the commit index is persisted.
     messages_awaiting_commit: Vec<Message>,
     /// Whether the next batch must persist the commit index because a membership change has
     /// committed since the last write.
     must_save_commit: bool,
-    /// A membership change that this leader has applied but a majority may not know about yet.
+    /// A membership change that this leader has applied. It stays here until a majority is known to
+    /// have persisted the change's commit index.
     unconfirmed_change: Option<UnconfirmedChange>,
     /// Set while a fast election is replacing a leader whose process exited.
     fast_election: Option<FastElection>,
@@ -105,7 +106,8 @@ pub struct Replica {
     /// The role at the end of the last round, used to detect changes.
     role_state: RoleState,
     log_bytes_since_snapshot: u64,
-    /// Ticks until any new entry is enough to trigger a snapshot.
+    /// Ticks until the next periodic snapshot. Once this reaches zero, a snapshot is due as soon as
+    /// there's any new entry.
     ticks_to_snapshot: usize,
     needs_final_snapshot: bool,
 }
@@ -188,11 +190,12 @@ impl Replica {
         self.tick_follower_progress();
     }
 
-    /// Adds extra ticks while there's no known leader.
+    /// Adds extra ticks while there's no known leader, so that an election starts sooner.
     ///
-    /// A long election timeout is meant to tolerate a stalled leader. With no leader at all, as on
-    /// startup, an election should begin about as soon as it would with the default timeout. The
-    /// speedup is halved for each leaderless term, because voting takes longer on slow disks.
+    /// Operators raise the election timeout to tolerate a stalled leader. When there's no leader at
+    /// all, as on startup, an election should begin about as soon as it would with the default
+    /// timeout. The speedup is halved after each term that fails to elect a leader, in case slow
+    /// disks need more time for voting.
     fn accelerate_election(&mut self) {
         if self.node.raft.leader_id != INVALID_ID {
             self.last_term_with_leader = self.term();
@@ -229,9 +232,9 @@ impl Replica {
 
     /// Processes a peer's message, which must have passed [`super::message::check`].
     ///
-    /// `disk_id` is the sender's disk ID. Unknown senders are accepted, since one may have joined
-    /// and become the leader while this replica was down. They are verified beforehand by
-    /// [`super::handle::sender`].
+    /// `disk_id` is the sender's disk ID. An unknown sender is accepted, because it may have joined
+    /// and become the leader while this replica was down. [`super::handle::sender`] has already
+    /// verified such senders.
     ///
     /// # Errors
     ///
@@ -245,11 +248,13 @@ impl Replica {
         match message.get_msg_type() {
             MessageType::MsgHeartbeat if message.commit > self.last_index() => {
                 self.check_acknowledged(&message)?;
-                // Raft panics on a commit index beyond the end of its log, so keep the current one.
+                // Raft panics on a commit index beyond the end of its log, so substitute the local
+                // commit index.
                 message.commit = self.commit();
             }
-            // Drop proposals forwarded to a former leader. Raft would relay them to the new leader,
-            // but they have no effect in a later term.
+            // A follower forwarded this proposal, but we're no longer the leader. Raft would relay
+            // it to the new leader. Drop it instead, because a proposal has no effect in a later
+            // term.
             MessageType::MsgPropose if self.role() != Role::Leader => return Ok(()),
             // Decode the snapshot before Raft sees it, so that a corrupt one can't replace the good
             // one on disk.
@@ -265,9 +270,9 @@ impl Replica {
     /// Checks for data loss when a heartbeat's commit index is beyond the end of the local log.
     ///
     /// A leader never sends a commit index above what the follower has acknowledged, so such a
-    /// heartbeat means that acknowledged entries were lost. This is only fatal if the sender is the
-    /// leader that this replica follows. A freshly started replica has no leader yet, so it stops
-    /// on the second heartbeat.
+    /// heartbeat means that this replica has lost acknowledged entries. The replica only stops if
+    /// it already follows the sender. After a restart, the first heartbeat establishes the leader
+    /// and the second one stops the replica.
     fn check_acknowledged(&self, heartbeat: &Message) -> Result<(), FatalError> {
         let leader = (self.node.raft.leader_id, self.term());
         if (heartbeat.from, heartbeat.term) != leader {
@@ -311,15 +316,16 @@ impl Replica {
         };
         let kind = message.get_msg_type();
         if member.disk_id != disk_id {
-            // A leader or candidate may have replaced the known member while this replica was down.
+            // The sender has a member's replica ID but a different disk ID. It may have replaced
+            // that member while this replica was down, so accept it as a leader or candidate.
             if is_accepted_from_any_sender(kind) {
                 return Ok(());
             }
             return Err(MessageError::SenderDiskMismatch { from, disk_id });
         }
 
-        // Vote requests don't count as activity. Their sender has no leader, possibly because it
-        // can send messages but not receive them.
+        // A vote request doesn't show that its sender is reachable. The sender has no leader,
+        // possibly because it can send messages but not receive them.
         if !is_vote_request(kind) {
             self.peer_activity.record_message(from);
         }
@@ -360,8 +366,8 @@ impl Replica {
     /// Requests the index that a linearizable read must wait for. Raft may silently drop the
     /// request, so retry with the same ID.
     pub fn read_index(&mut self, read: u64) {
-        // Include the incarnation, because a response meant for a previous process could still
-        // arrive with the same read ID and a stale index.
+        // Tag the read with this process's random ID (`incarnation`). Read IDs start over after a
+        // restart, so a late response to the previous process could otherwise supply a stale index.
         let context = [self.incarnation, read].map(u64::to_le_bytes);
         self.node.read_index(context.concat());
     }
@@ -434,8 +440,8 @@ impl Replica {
     /// Returns the current leader, which may be this replica, or `ReplicaId::NONE` if unknown.
     pub fn leader_id(&self) -> ReplicaId {
         let leader = ReplicaId(self.node.raft.leader_id);
-        // A voter forgets an unresponsive leader when it campaigns. Learners never campaign, so
-        // they have to check the leader's recent activity instead.
+        // Raft only clears an unresponsive leader's ID when this replica campaigns. Learners never
+        // campaign, so a learner also checks that it has heard from the leader recently.
         let is_kept_current = self.node.raft.promotable() || leader == self.id();
         if is_kept_current || self.peer_activity.is_active(leader) {
             leader
@@ -480,8 +486,8 @@ impl Replica {
         self.node.store().snapshot_bytes()
     }
 
-    /// Returns whether this replica is the leader and has applied an entry from its own term, and
-    /// therefore everything committed in earlier terms.
+    /// Returns whether this replica is the leader and has applied an entry from its own term. If
+    /// so, it has also applied everything committed in earlier terms.
     pub fn is_caught_up_leader(&self) -> bool {
         self.role() == Role::Leader && self.registry.applied().term == self.term()
     }
@@ -489,12 +495,12 @@ impl Replica {
 
 /// Returns whether this message type is accepted regardless of the sender's disk ID.
 ///
-/// Leader messages and vote requests are validated by their term and log, whereas responses must
-/// come from known members.
+/// Raft validates leader messages and vote requests by their term and log, so they can come from
+/// any sender. Responses must come from known members.
 ///
-/// Because a vote only records the candidate's ID, a replica could vote for two successive holders
-/// of one ID in the same term. This is safe: the earlier holder is missing the committed entry that
-/// added the later one, so it can't win.
+/// A vote only records the candidate's replica ID. If a member was replaced under the same ID, a
+/// replica could therefore vote for both the old and the new member in one term. This is safe
+/// because the old member can't win: its log lacks the committed entry that added the new member.
 pub fn is_accepted_from_any_sender(kind: MessageType) -> bool {
     matches!(
         kind,
@@ -509,7 +515,7 @@ fn is_vote_request(kind: MessageType) -> bool {
     )
 }
 
-/// The fields that set [`Effects::role_changed`] when they change.
+/// A change to any of these fields sets [`Effects::role_changed`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct RoleState {
     role: Role,

@@ -63,7 +63,8 @@ pub(crate) struct OtherPeer {
 #[derive(Clone, Debug)]
 pub(crate) struct OtherRequest {
     pub(crate) cluster_id: u64,
-    /// The client's identity and address, recorded because the cluster ID could be forged.
+    /// The client's identity and address. A client can claim any cluster ID, so operators need to
+    /// know who sent the request.
     pub(crate) client: String,
 }
 

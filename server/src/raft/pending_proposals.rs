@@ -114,9 +114,10 @@ impl PendingProposals {
     /// has been applied.
     pub(super) fn reject_outdated(&mut self, term: u64) {
         while let Some(first) = self.proposals.first_entry() {
-            // A proposal that was lost on its way to the leader never completes, so also remove
-            // proposals whose proposer has stopped waiting. Older proposals have lower terms and
-            // time out first, so the scan can stop at the first proposal that must be kept.
+            // Also remove proposals that nobody is waiting for anymore, because a proposal that
+            // never reached the leader would otherwise stay here forever. Older proposals have
+            // lower terms and time out first, so the scan can stop at the first proposal that must
+            // be kept.
             let oldest = first.get();
             if oldest.term >= term && !oldest.reply.is_closed() {
                 return;
@@ -143,8 +144,9 @@ impl PendingProposals {
 }
 
 impl Drop for PendingProposals {
-    /// Reports unknown outcomes explicitly. Dropping the channels would imply that the requests
-    /// were never accepted, but other replicas may still commit them.
+    /// Tells waiting proposers that their outcome is unknown, since other replicas may still commit
+    /// the proposals. Just dropping a reply channel would signal that the proposal was never
+    /// accepted.
     fn drop(&mut self) {
         let reason = "the replica stopped before the change was committed";
         self.fail(reason);

@@ -26,7 +26,8 @@ pub(super) struct PendingReads {
 #[derive(Debug, Default)]
 struct Read {
     readers: Vec<Reply<u64>>,
-    /// Whether this is the replica's own read, used to detect when it has caught up.
+    /// Whether the replica issued this read itself. When such a read completes, the replica knows
+    /// that it has caught up.
     is_internal: bool,
     /// The index to wait for, once Raft has returned it.
     index: Option<u64>,
@@ -34,8 +35,8 @@ struct Read {
 }
 
 impl PendingReads {
-    /// Adds a shared read and returns its ID. Readers over the limit are rejected, and `None` is
-    /// returned if none remain.
+    /// Adds one read that all `readers` share, and returns its ID. Readers beyond `READERS_MAX` are
+    /// rejected. Returns `None` if no reader was accepted.
     pub(super) fn add(&mut self, mut readers: Vec<Reply<u64>>) -> Option<u64> {
         let room = READERS_MAX.saturating_sub(self.reader_count);
         for rejected in readers.drain(room.min(readers.len())..) {
@@ -79,8 +80,9 @@ impl PendingReads {
     /// Records the index that must be applied before `read` completes.
     pub(super) fn set_index(&mut self, read: u64, index: u64) {
         if let Some(read) = self.reads.get_mut(&read) {
-            // A retried request can get two responses. The first index already covers everything
-            // committed before the read began, so a later one would only add latency.
+            // A retried request can get two responses, so keep the first index. It already covers
+            // everything committed before the read began, and waiting for a later index would only
+            // add latency.
             read.index.get_or_insert(index);
         }
     }

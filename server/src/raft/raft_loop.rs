@@ -45,7 +45,8 @@ impl Shared {
 
 /// Detects when the Raft thread stalls because of a paused process or a hung disk.
 ///
-/// Other threads check this directly, since they may resume before the Raft thread does.
+/// After a pause, other threads may resume before the Raft thread has reported the stall. They
+/// therefore query this detector directly.
 #[derive(Debug)]
 pub(super) struct StallDetector {
     started: Instant,
@@ -162,8 +163,8 @@ impl<O: ApplyListener> RaftLoop<O> {
                 None
             }
         });
-        // Dequeue lazily so that the round only takes the inputs it has room for, releasing each
-        // one's weight as it's taken.
+        // Dequeue lazily, so that inputs that don't fit in this round stay in the queue. Each input
+        // frees its share of the queue's capacity as it's dequeued.
         let inputs = first.into_iter().chain(rest).inspect(|input| {
             let queued_weight = &self.shared.queued_client_weight;
             queued_weight.fetch_sub(input.weight(), Ordering::Relaxed);

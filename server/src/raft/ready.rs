@@ -15,7 +15,7 @@ use crate::raft::storage::records::LogPosition;
 pub struct Save {
     /// A snapshot from the leader, which replaces the current snapshot and log.
     pub snapshot: Option<Snapshot>,
-    /// Entries to append, replacing any existing entries at or after their starting index.
+    /// Entries to append. Existing entries at or after the first new entry's index are discarded.
     pub entries: Vec<Entry>,
     /// The hard state, persisted atomically with the entries.
     pub hard_state: HardState,

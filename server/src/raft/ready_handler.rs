@@ -42,8 +42,8 @@ use storage_failure::{LogEnd, StorageFailure};
 /// Maximum number of inputs per round, all of which share one sync.
 const ROUND_INPUTS_MAX: usize = 1_024;
 
-/// Total proposal size at which a round stops taking inputs, since its proposals are sent to
-/// followers as a batch.
+/// A round stops taking inputs once its proposals reach this total size. The limit is needed
+/// because a round's proposals are sent to followers as one batch.
 const ROUND_BYTES_MAX: usize = 1 << 20;
 
 /// Ticks between checks for deleted log files (one second).
@@ -185,8 +185,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     /// considered stale until a linearizable read completes.
     pub fn report_stall(&mut self) {
         self.was_stalled = true;
-        // A pending internal read may have been confirmed before the stall, and would incorrectly
-        // clear `was_stalled`. The next round issues a new one.
+        // Only a read issued after the stall can show that the registry is up to date. Discard any
+        // pending internal read so that it can't clear `was_stalled`. The next round issues a new
+        // read.
         self.reads.remove_internal();
     }
 
@@ -462,8 +463,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.check_files_if_due()
     }
 
-    /// Checks that the log files still exist, once every [`FILE_CHECK_TICKS`]. Writes to a deleted
-    /// file succeed, so the loss would otherwise go unnoticed until the next segment is created.
+    /// Checks that the Raft log's files still exist, once every [`FILE_CHECK_TICKS`]. Writes to a
+    /// deleted file still succeed, so a deletion would otherwise go unnoticed until the next
+    /// segment is created.
     fn check_files_if_due(&mut self) -> Result<(), FatalError> {
         self.ticks_to_file_check -= 1;
         if self.ticks_to_file_check > 0 {

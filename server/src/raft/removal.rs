@@ -1,9 +1,9 @@
 //! Decides when a removed replica can stop.
 //!
-//! A membership change takes effect on each replica as it's applied, so lagging replicas still
-//! depend on the removed one's vote. The removed replica therefore keeps running until a majority
-//! of voters confirm the removal. If it stopped sooner and the few up-to-date replicas then failed,
-//! the rest couldn't elect a leader.
+//! Each replica only starts using a new membership once it has applied the change. Lagging replicas
+//! therefore still depend on the removed replica's vote, so the removed replica keeps running until
+//! a majority of voters confirm the removal. If it stopped sooner and the few up-to-date replicas
+//! then failed, the lagging replicas couldn't elect a leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -99,8 +99,8 @@ pub enum Input {
     Propose(Vec<(Bytes, Reply<ProposalResult>)>),
     /// Like `Propose`, but with [`Priority::High`].
     ProposePriority(Vec<(Bytes, Reply<ProposalResult>)>),
-    /// An encoded lease expiry command, proposed ahead of the round's client commands and exempt
-    /// from their limits.
+    /// An encoded lease expiry command. It's proposed before the round's client commands, and the
+    /// overload limits for clients don't apply to it.
     ExpireLeases(Bytes, Reply<ProposalResult>),
     /// A linearizable read. Replies with the applied index.
     Read(Reply<u64>),
@@ -123,8 +123,8 @@ pub enum Input {
     Stop,
 }
 
-/// A command weighs 1, plus 1 for every multiple of this size, since large commands usually
-/// register many instances.
+/// Command bytes per unit of queue weight. A command weighs `1 + size / BYTES_PER_WEIGHT`. Large
+/// commands weigh more because they usually register many instances.
 const BYTES_PER_WEIGHT: usize = 512;
 
 fn command_weight(command: &Bytes) -> usize {
@@ -132,8 +132,8 @@ fn command_weight(command: &Bytes) -> usize {
 }
 
 impl Input {
-    /// Returns this input's weight against the client request limit. The weight is capped so that
-    /// any input fits in an empty queue.
+    /// Returns how much this input counts toward the limit on queued client requests. The weight is
+    /// capped so that any input fits in an empty queue.
     pub(super) fn weight(&self) -> usize {
         match self {
             Self::Propose(proposals) | Self::ProposePriority(proposals) => {

@@ -1,9 +1,9 @@
 //! Decides whether this replica can serve clients (pure).
 //!
-//! A replica is *current* if it has a leader and is persisting that leader's entries. Clients
-//! should only be turned away if they have somewhere better to go, so a replica stops serving when
-//! it isn't current and it knows that a peer is current. After quorum loss, no replica is current,
-//! so all of them keep serving their last views.
+//! A replica is *current* if it has a leader and is persisting that leader's entries. A replica
+//! that falls behind keeps serving unless it knows that a peer is current, because clients should
+//! only be turned away if they have somewhere better to go. After quorum loss, no replica is
+//! current, so all replicas keep serving their last views.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use trimtab_registry::replica::ReplicaId;
 /// How long a replica keeps serving after it stops being current. Longer than a normal election.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// Grace period for a replica that still considers itself the leader. If it has been deposed, the
-/// keepalives it acknowledges never reach the new leader, so this period is short.
+/// Grace period for a replica that still considers itself the leader. The period is short because a
+/// deposed leader keeps acknowledging keepalives, which never reach the new leader.
 const LEADER_GRACE_PERIOD: Duration = Duration::from_millis(300);
 
-/// How long a peer is assumed to stay current after it last said so. This keeps a single lost
-/// response from making this replica serve clients again.
+/// How long to trust a peer's report that it's up to date. Without this, a lagging replica would
+/// resume serving clients as soon as a single heartbeat response was lost.
 const PEER_STATUS_TTL: Duration = Duration::from_secs(2);
 
 /// Whether this replica can serve.
@@ -50,8 +50,8 @@ struct CurrentPeer {
 }
 
 impl ServingCheck {
-    /// Records this replica's state and returns whether to poll its peers. Polling begins once the
-    /// replica has gone a full grace period without being current.
+    /// Records this replica's state. Returns `true` once the replica has been out of date for a
+    /// full grace period, meaning that it should poll its peers to see if any is up to date.
     pub fn observe(&mut self, now: Duration, is_current: bool, is_leader: bool) -> bool {
         if is_current {
             *self = Self::default();
@@ -74,7 +74,8 @@ impl ServingCheck {
         });
     }
 
-    /// Returns [`Serving::No`] if a peer was recently seen to be current, and otherwise `Yes`.
+    /// Returns [`Serving::No`] if this replica has fallen behind and a peer recently reported being
+    /// up to date. Otherwise returns `Yes`.
     pub fn serving(&self, now: Duration) -> Serving {
         match self.current_peer {
             Some(CurrentPeer { seen_at, leader }) if now < seen_at + PEER_STATUS_TTL => {

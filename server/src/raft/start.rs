@@ -43,8 +43,9 @@ const INTERNAL_SLOTS: usize = 1_024;
 
 /// Marker file containing the [`FatalError::Diverged`] message.
 ///
-/// Its presence blocks startup. A supervisor would otherwise keep restarting the replica until a
-/// snapshot from the leader overwrote its data.
+/// The replica refuses to start while this file exists. Otherwise, a supervisor would keep
+/// restarting the replica, and a snapshot from the leader would eventually overwrite the diverged
+/// data.
 const DIVERGED_FILE: &str = "diverged";
 
 #[derive(Debug, thiserror::Error)]
@@ -103,8 +104,9 @@ pub fn start<O: ApplyListener + Send + 'static>(
     let (status, status_receiver) = watch::channel(ready_handler.status());
     let registry = ready_handler.registry();
 
-    // A stall must be detected before peers can elect a new leader. Their election timeout runs
-    // from the last heartbeat, which may precede the stall by up to one heartbeat interval.
+    // This replica must notice its own stall before peers can elect a new leader. Peers measure the
+    // election timeout from the last heartbeat, which may have been sent a full heartbeat interval
+    // before the stall. Subtract that interval.
     let stall_limit_ticks = config.election_ticks.saturating_sub(config.heartbeat_ticks);
     let stall_limit = config.tick_interval * u32::try_from(stall_limit_ticks).unwrap_or(u32::MAX);
     let shared = Arc::new(Shared::new(stall_limit));

@@ -21,8 +21,9 @@ pub struct ConsensusStatus {
     pub id: ReplicaId,
     pub role: Role,
     pub term: u64,
-    /// The current leader, which may be this replica, or `ReplicaId::NONE` if unknown. Cleared an
-    /// election timeout after a leader loses quorum or a follower loses its leader.
+    /// The current leader, which may be this replica, or `ReplicaId::NONE` if unknown. A leader
+    /// clears this field after an election timeout without a quorum. A follower clears it after an
+    /// election timeout without hearing from the leader.
     pub leader_id: ReplicaId,
     /// Members that have responded within two election timeouts. Only populated on the leader.
     pub followers: Vec<ReplicaId>,
@@ -46,8 +47,8 @@ pub struct ConsensusStatus {
     pub snapshot_bytes: u64,
     /// When the latest snapshot was taken or received, or `None` if it predates this process.
     pub snapshot_time: Option<SystemTime>,
-    /// Whether the registry has caught up with the leader since startup. It must not be served
-    /// until then.
+    /// Whether this replica has caught up with the leader since startup. The replica must not serve
+    /// its registry until it has.
     pub caught_up: bool,
     /// The members and their Raft roles.
     pub members: Arc<Members>,
@@ -71,8 +72,8 @@ impl ConsensusStatus {
         self.role == Role::Leader && self.fatal.is_none()
     }
 
-    /// Returns whether this replica has been in contact with a leader that has a quorum within the
-    /// last election timeout, which implies that its registry is up to date.
+    /// Returns whether this replica has heard from a leader within the last election timeout, and
+    /// that leader has a quorum. If so, the local registry is up to date.
     pub fn has_leader(&self) -> bool {
         self.leader().is_some() && self.halted.is_none() && !self.was_stalled
     }

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// Maximum number of ticks per round. After a long pause, a replica must process its queued
-/// messages before concluding that the leader is gone.
+/// Maximum number of ticks per round. If all the ticks missed during a long pause fired together,
+/// the replica would conclude that the leader is gone before processing its queued messages.
 const TICK_BURST_MAX: u32 = 2;
 
 #[derive(Debug)]

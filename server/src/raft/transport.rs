@@ -58,8 +58,8 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// Maximum number of non-member senders to track. A replica that was down has to reply to new
-/// members before it learns that they joined.
+/// Maximum number of unknown senders to track. Members may have joined while this replica was down,
+/// and it has to reply to them before it can receive the entries that added them.
 const NON_MEMBERS_MAX: usize = 16;
 
 /// Timeout for forwarding a keepalive batch. The next batch accumulates in the meantime.
@@ -307,8 +307,9 @@ impl Peers {
 
     /// Returns the outbound Raft streams, each of which is opened on first use.
     ///
-    /// `report` is called from multiple tasks and must not block. It should return `false` only if
-    /// a retry could succeed. Snapshot reports are retried until it returns `true`.
+    /// The `report` callback receives delivery reports. It's called from multiple tasks and must
+    /// not block. The callback should return `false` only if it can't accept a report now but might
+    /// later. Snapshot reports are retried until the callback returns `true`.
     pub fn open_streams(
         &self,
         report: impl Fn(Report) -> bool + Send + Sync + 'static,

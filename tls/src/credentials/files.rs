@@ -83,7 +83,8 @@ impl Files {
         self.update_trust();
     }
 
-    /// Applies CA expiry, which must take effect even if the files are unchanged or unreadable.
+    /// Stops trusting CAs that are past their grace period. This must happen even if the files are
+    /// unchanged or unreadable.
     fn update_trust(&mut self) {
         let loaded = &self.loaded;
         let trusted = loaded
@@ -157,7 +158,7 @@ impl Files {
             return Err(settings.error(
                 CERTIFICATE_FILE,
                 format!(
-                    "the new certificate is not valid yet and won't be for {valid_in_s} s, by \
+                    "the new certificate won't be valid for another {valid_in_s} s, by \
                      which time the current one will have expired; check the clocks on this \
                      machine and the CA"
                 ),

@@ -40,8 +40,8 @@ impl GroupMapping {
 }
 
 impl RoleMapping {
-    /// Returns a role with the combined permissions of a user's groups, or `None` if none is
-    /// mapped.
+    /// Returns a role with the combined permissions of a user's groups, or `None` if no mapping
+    /// matches those groups.
     pub fn user_role(&self, user: &str, groups: &[&str]) -> Option<Role> {
         let mut role = None;
         let mut services = BTreeSet::new();

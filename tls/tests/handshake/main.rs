@@ -179,7 +179,7 @@ async fn peers_authenticate_each_other() {
     let (error, _) = handshake(&catalog, &cart, replica(&catalog, None))
         .await
         .unwrap_err();
-    assert!(error.contains("not to a replica"), "{error}");
+    assert!(error.contains("not to a registry replica"), "{error}");
     let cart_only = Expected::Identity("spiffe://trimtab/service/cart".into());
     handshake(&catalog, &cart, cart_only.clone())
         .await
@@ -197,7 +197,7 @@ async fn reader_and_revoked_replica_cannot_pose_as_replicas() {
         done.err().map(|(client, _)| client)
     };
     let error = rejection("reader").await.expect("refused");
-    assert!(error.contains("not to a replica"), "{error}");
+    assert!(error.contains("not to a registry replica"), "{error}");
     assert_eq!(rejection("replica/3").await, None);
     client.set_revoked(HashSet::from(["spiffe://trimtab/replica/3".into()]));
     let error = rejection("replica/3").await.expect("refused");
@@ -216,7 +216,7 @@ async fn mapped_reader_cannot_pose_as_replica() {
     let expected = Expected::Replica { roles, id: None };
 
     let (error, _) = handshake(&client, &server, expected).await.unwrap_err();
-    assert!(error.contains("not to a replica"), "{error}");
+    assert!(error.contains("not to a registry replica"), "{error}");
 }
 
 #[tokio::test]

@@ -169,7 +169,7 @@ async fn reports_validity_gap_between_old_and_new_certificates() {
     directory.write(&ca.issue("new", 2 * DAY..3 * DAY, BOTH), &[], &[&root]);
     wait_until("a problem", || credentials.problem().is_some()).await;
     let reason = credentials.problem().expect("a problem").reason;
-    assert!(reason.contains("not valid yet"), "{reason}");
+    assert!(reason.contains("won't be valid for"), "{reason}");
 }
 
 #[tokio::test]

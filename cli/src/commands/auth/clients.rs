@@ -33,7 +33,7 @@ fn omission_warnings(list: &ListClientsResponse) -> Vec<String> {
         .collect();
     if list.omitted > 0 {
         let omitted = format_count(list.omitted);
-        warnings.push(format!("{omitted} more clients are connected"));
+        warnings.push(format!("connected clients not shown: {omitted}"));
     }
     warnings
 }

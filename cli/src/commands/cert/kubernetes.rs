@@ -124,8 +124,10 @@ fn create_authority(directory: &Path) -> Result<Authority, CliError> {
     Ok(authority)
 }
 
-/// Returns the replicas' hostnames, including the short and qualified names of the chart's two
-/// Services and of the Pods behind the headless Service.
+/// Returns the hostnames for the replicas' certificate.
+///
+/// They cover the Helm chart's two Services and the Pods behind the headless Service, each in short
+/// and qualified forms.
 fn replica_hosts(args: &KubernetesArgs) -> Vec<String> {
     let name = &args.name;
     let namespace = &args.namespace;

@@ -13,7 +13,8 @@ const OTHER_STEPS_MINUTES: f64 = 5.0;
 /// Minimum number of requests that the canary must serve during a bake.
 const BAKE_REQUESTS_MIN: f64 = 30.0;
 
-/// Requests per second that the default bake needs to show that the error rate is low.
+/// Minimum traffic, in requests per second, for the default bake to establish that the canary's
+/// error rate is low.
 const CONCLUSIVE_RATE_MIN: f64 = 7.0;
 
 /// Returns the service's reported request rate, per second.
@@ -22,7 +23,8 @@ pub(super) fn rate(status: &DescribeResponse) -> f64 {
     status.totals.unwrap_or_default().requests as f64 / seconds.max(1.0)
 }
 
-/// Describes a rollout's signals and duration, or returns `None` if it would see no traffic.
+/// Describes the signals that a rollout would analyze and how long it would take. Returns `None` if
+/// there is no traffic to analyze.
 pub(super) fn describe(
     status: &DescribeResponse,
     metrics: Option<&InspectMetricsResponse>,
@@ -44,7 +46,8 @@ pub(super) fn describe(
         ));
     }
 
-    // The canary only receives half of the traffic, so the service needs twice the minimum.
+    // The canary receives half of the traffic during the bake, so the service as a whole must serve
+    // twice `BAKE_REQUESTS_MIN`.
     let seconds_for_requests = 2.0 * BAKE_REQUESTS_MIN / rate;
     let bake_minutes = BAKE_MINUTES.max(seconds_for_requests / 60.0);
     let time = format!(

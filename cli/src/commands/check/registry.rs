@@ -17,7 +17,8 @@ pub(super) fn checks(status: &StatusResponse, uses_tls: bool) -> Vec<Check> {
     ];
     checks.extend(check_versions(status));
 
-    // A passing check would contradict an alarm on the same subject, so the alarm replaces it.
+    // Each alarm replaces any passing check with the same name, so that the report doesn't
+    // contradict itself.
     for alarm in &status.alarms {
         let firing = alarm_check(alarm_subject(alarm), alarm);
         checks.retain(|check| check.name != firing.name || check.result != super::Outcome::Passed);
@@ -41,7 +42,10 @@ fn check_versions(status: &StatusResponse) -> Option<Check> {
     }
 
     let names: Vec<&str> = versions.into_iter().collect();
-    let message = format!("the replicas run different versions: {}", names.join(", "));
+    let message = format!(
+        "the replicas are running different versions: {}",
+        names.join(", ")
+    );
     Some(Check::warning("versions", message, "Finish the upgrade"))
 }
 

@@ -61,8 +61,9 @@ pub(super) async fn inspect(
     }
 }
 
-/// Checks the metrics of one ready instance in each active, dark or torn-down group, skipping the
-/// group that `inspected` already covers.
+/// Checks the metrics of one ready instance in each active, dark or torn-down group.
+///
+/// `inspected` is the result of an earlier scrape. The group that it came from is skipped.
 pub(super) async fn check_other_releases(
     admin: &AdminClient,
     status: &DescribeResponse,
@@ -151,7 +152,8 @@ pub(super) fn checks(status: &DescribeResponse, metrics: &Metrics) -> Vec<Check>
     checks
 }
 
-/// Returns a check for each cross-region link, except broken links, which already raise an alarm.
+/// Returns a check for each cross-region link. Broken links are omitted because they're already
+/// reported as alarms.
 pub(super) fn check_links(status: &DescribeResponse) -> Vec<Check> {
     let service = &status.service;
     let policy = status.route.as_ref().and_then(|route| route.policy);
@@ -239,8 +241,8 @@ fn check_instances(status: &DescribeResponse) -> Check {
     }
 }
 
-/// Returns a warning for the first starting instance that reports why it isn't ready, such as a
-/// misconfigured port.
+/// Warns about an instance that is still starting and has reported why, such as a misconfigured
+/// port. Only the first such instance is mentioned.
 fn check_unready_instances(status: &DescribeResponse) -> Option<Check> {
     status.instances.iter().find_map(|detail| {
         let instance = detail.instance.as_ref()?;
@@ -257,7 +259,8 @@ fn check_unready_instances(status: &DescribeResponse) -> Option<Check> {
 
 fn check_callers(status: &DescribeResponse) -> Check {
     let service = &status.service;
-    // Links count as callers because they watch the service, but they send no traffic.
+    // Don't count cross-region links. The registry lists them as callers because they watch the
+    // service, but they send no traffic.
     let links = status
         .third_party_callers
         .iter()

@@ -22,8 +22,8 @@ use trimtab_server::api::http::same_origin::{check_host, check_origin};
 use crate::actor::default_actor;
 use crate::error::{CliError, ErrorReason};
 
-/// Maximum body size that the proxy buffers. Exceeds both the largest request that a replica
-/// accepts and the largest error that it returns.
+/// Maximum body size that the proxy buffers. Large enough for any request that a replica would
+/// accept, and for any error response.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
 /// Timeout for write requests. Long enough for a replica to respond even without a quorum.
@@ -101,7 +101,8 @@ impl Proxy {
         Some(([(SET_COOKIE, cookie)], Redirect::to(&location)).into_response())
     }
 
-    /// Forwards a request to a replica, buffering its body so that it can be retried on another.
+    /// Forwards a request to a replica. The body is buffered so that the request can be retried on
+    /// another replica.
     async fn forward(&self, request: Request) -> Result<Response, CliError> {
         let (parts, body) = request.into_parts();
         let body = to_bytes(body, BODY_BYTES_MAX).await.map_err(|error| {

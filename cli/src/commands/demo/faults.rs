@@ -6,10 +6,12 @@ use std::time::Duration;
 use clap::{Args, Parser};
 use trimtab_admin::percent::{Percent, TOTAL_BASIS_POINTS};
 
-/// Step between consecutive requests on a ring of `TOTAL_BASIS_POINTS` points.
+/// The stride used to choose which requests get a fault.
 ///
-/// The stride is coprime with the ring size, so a full cycle visits each point exactly once. It's
-/// also close to the ring size divided by the golden ratio, which spreads even short runs evenly.
+/// Each request advances this far around a ring of `TOTAL_BASIS_POINTS` points, and each fault
+/// covers part of the ring. The stride is coprime with the ring size, so a full cycle visits each
+/// point exactly once. The stride is also close to the ring size divided by the golden ratio, so
+/// faults are spread evenly even over a few requests.
 const STRIDE: u64 = 6_181;
 
 /// The largest factor that `--slow` accepts.
@@ -61,7 +63,8 @@ impl Faults {
     /// Over consecutive requests, each fault occurs at roughly its configured rate.
     pub(super) fn for_request(&self, number: u64) -> Option<Fault> {
         let ring_size = u64::from(TOTAL_BASIS_POINTS);
-        // The `+ 1` keeps the first request off point 0, which is faulty at any nonzero fault rate.
+        // Point 0 gets a fault at any nonzero fault rate. Add 1 so that the first request doesn't
+        // always land there.
         let point = (number % ring_size + 1) * STRIDE % ring_size;
         let shares = [
             (self.fail, Fault::Fail),

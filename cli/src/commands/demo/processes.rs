@@ -129,7 +129,8 @@ impl Process {
         })
     }
 
-    /// Returns the next line on the process's stdout, which signals that it's ready.
+    /// Waits for the process to signal readiness by printing a line to stdout, and returns that
+    /// line.
     async fn wait_until_ready(&mut self) -> Result<String, CliError> {
         let line = async {
             match &mut self.stdout {
@@ -252,7 +253,8 @@ impl Processes {
         socket.set_reuseaddr(true)?;
         socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
         let address = socket.local_addr()?.to_string();
-        // Only Linux lets a listener bind to an address held by a non-listening socket.
+        // Reserve the port by keeping this socket bound but not listening. This only works on
+        // Linux: elsewhere, the replica couldn't bind the same address.
         if cfg!(target_os = "linux") {
             self.reservations.push(socket);
         }
@@ -362,7 +364,8 @@ impl Processes {
         Ok(())
     }
 
-    /// Spawns a caller, waits for its first request, and counts its output in `requests`.
+    /// Spawns a caller and waits for its first request. Every request that the caller reports is
+    /// counted in `requests`.
     async fn start_caller(
         &mut self,
         name: &str,

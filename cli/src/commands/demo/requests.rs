@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of error messages to keep for lost requests.
+/// Maximum number of error messages to keep for requests that got no response.
 const REASONS_MAX: usize = 5;
 
 /// The JSON line that a caller prints for each request.

@@ -49,7 +49,8 @@ pub(super) struct Scenario<'a> {
     pub(super) processes: &'a mut Processes,
     pub(super) screen: &'a Screen,
     pub(super) requests: SharedRequests,
-    /// Reading time after each chapter. Also used as the rollout step time.
+    /// How long to pause after each part of the demo so that the viewer can read the output. Also
+    /// used as the rollout step time.
     pub(super) pause: Duration,
 }
 
@@ -204,8 +205,8 @@ impl Scenario<'_> {
                 ],
                 step_time: Some(self.pause),
                 bake: Some(BAKE),
-                // Latency is noisy because all processes share one machine. Ignore the signals that
-                // depend on it, which could roll back a good release.
+                // Latency is noisy because all processes share one machine, and the noise could
+                // roll back a good release. Ignore the signals that depend on latency.
                 ignore: ["latency", "in-flight", "service"]
                     .map(IgnoreRule::new)
                     .into(),

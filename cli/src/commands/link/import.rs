@@ -32,8 +32,8 @@ const ABSENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// over.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Maximum number of changes awaiting local acks. Each holds a stream open, so the link stops
-/// reading changes at this limit.
+/// Maximum number of remote changes that can be waiting for local callers' acks. Each wait holds a
+/// stream open. At this limit, the link stops reading further changes.
 const UNACKED_CHANGES_MAX: usize = 32;
 
 /// Metadata that isn't imported because it describes the remote region's machines and workloads.
@@ -63,8 +63,8 @@ async fn watch(
     let name = format!("{} on {}", link.name, actor::host().unwrap_or_default());
     let mut watch = remote.watch(service, &name).into_link();
     let mut is_absent = false;
-    // Keep importing while earlier changes await local acks, so that one slow caller can't leave
-    // the others routing to stopped instances.
+    // Keep importing while earlier changes wait for local acks. Otherwise, one slow caller would
+    // block updates, and the other callers would keep routing to stopped instances.
     let mut unacked_changes = FuturesOrdered::new();
 
     loop {
@@ -117,9 +117,11 @@ async fn wait_for_local_callers(
     removed: &[Instance],
     local: &AdminClient,
 ) {
-    // Only removals need to wait for local callers. This also prevents a deadlock between two
-    // regions that link to each other: the opposite link's changes never remove instances from this
-    // import, so they're acked without waiting.
+    // Only changes that remove instances need to wait for local callers.
+    //
+    // This also prevents two regions that link to each other from deadlocking on each other's acks.
+    // A change made by the other region's link never removes instances from this import, so it's
+    // acked immediately.
     if removed.is_empty() {
         return;
     }
@@ -143,8 +145,8 @@ async fn wait_for_local_callers(
 
 /// Waits until local callers have stopped using the `removed` instances.
 ///
-/// Watches the local registry for the removal, because another copy of the link may be the active
-/// writer.
+/// This process may be a standby, in which case another link process writes the removal. It
+/// therefore watches the local registry to learn when the instances are gone.
 async fn wait_until_unused(
     link: &Link,
     service: &str,

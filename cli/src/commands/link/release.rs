@@ -5,8 +5,8 @@ use trimtab_registry::destination::{Destination, Level};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::policy::FallbackPolicy;
 
-/// Returns the groups that receive a view's traffic and their capacities, counting only instances
-/// with the given `status`.
+/// Returns the groups that receive traffic in `view`, along with each group's capacity. Only
+/// instances with the given `status` count.
 pub(super) fn destination(view: &View, status: InstanceStatus) -> Destination<(&str, u64)> {
     let route = view.route();
     let policy = match route.policy.unwrap_or_default().fallback() {
@@ -44,8 +44,8 @@ pub(super) fn destination(view: &View, status: InstanceStatus) -> Destination<(&
 
 /// Returns the instances to import.
 ///
-/// Falls back to suspect instances if none are ready, as the remote region's own callers do. They
-/// may only have lost their registry connection.
+/// If no instances are ready, falls back to suspect instances, as the remote region's own callers
+/// do. A suspect instance may be healthy and merely disconnected from its registry.
 pub(super) fn to_import(view: &View) -> Vec<&Instance> {
     for status in [InstanceStatus::Ready, InstanceStatus::Suspect] {
         if let Some(group) = group_to_import(view, status) {
@@ -55,11 +55,14 @@ pub(super) fn to_import(view: &View) -> Vec<&Instance> {
     Vec::new()
 }
 
-/// Returns the oldest group that serves the remote region's traffic and has at least half the
-/// capacity of the largest such group.
+/// Chooses which remote group to import.
 ///
-/// During a rollout, this is the control unless it has been scaled down. Dark groups are never
-/// imported because they're unproven, and neither are groups that the remote region imports itself.
+/// The candidates are the groups serving the remote region's traffic. Those with less than half the
+/// largest candidate's capacity are dropped, and the oldest of the rest is chosen. During a
+/// rollout, that is the control, unless it has been scaled down.
+///
+/// Dark groups are never imported, because they're unproven. Groups that the remote region imported
+/// from elsewhere are also excluded.
 fn group_to_import(view: &View, status: InstanceStatus) -> Option<&str> {
     let Destination { level, groups } = destination(view, status);
     if matches!(level, Level::Dark | Level::Remote) {

@@ -25,8 +25,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for a response before failing over to another replica.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often to rewrite all instances even if unchanged, in case an operator has just allowed the
-/// link or the registry has lost them.
+/// How often to resend all instances, even if nothing has changed. The local registry may be
+/// missing instances if it lost data, or if an operator has only just allowed the link.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Keeps a heartbeat's `problem` within the registry's 512-byte limit, at up to 4 bytes per
@@ -43,7 +43,7 @@ struct Stream {
 struct WriteOutcome {
     /// The number of instances that were sent.
     instances: usize,
-    /// Why the registry rejected the first rejected instance, if there was one.
+    /// The reason for the first rejection, if the registry rejected any instances.
     rejection: Option<String>,
 }
 
@@ -152,8 +152,9 @@ impl Stream {
                 }
 
                 if is_resync_due {
-                    // Sending the full list removes stale imports, including any from before the
-                    // link restarted.
+                    // Send the full list of services, so that the registry removes this link's
+                    // imports for all other services. That includes imports left over from before
+                    // the link restarted.
                     self.request(Request::Services(SourceServices {
                         services: desired.into_keys().collect(),
                     }))

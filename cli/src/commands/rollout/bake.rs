@@ -108,7 +108,7 @@ fn announce(started: &StartRolloutResponse, context: &Context) {
         ));
     } else if started.joined && has_ended(started.rollout()) {
         output.log_progress(&format!(
-            "this deploy was already baked: showing the result of bake {id}"
+            "this deploy was already baked; showing the result of bake {id}"
         ));
     } else if started.joined {
         output.log_progress(&format!("joined bake {id}"));

@@ -32,7 +32,8 @@ pub(super) struct CheckArgs {
 pub(super) struct CheckRunner {
     command: String,
     actor: String,
-    /// The current check, kept until the registry has received its result or no longer needs it.
+    /// The current check. Cleared once its result has been reported to the registry or is no longer
+    /// needed.
     run: Option<Run>,
 }
 
@@ -70,10 +71,10 @@ impl CheckRunner {
         self.run.is_some()
     }
 
-    /// Starts, cancels or reports a check based on the rollout's latest state, without waiting for
-    /// the command.
+    /// Starts a check, cancels it or reports its result, depending on the rollout's latest state.
+    /// Never waits for the `--check` command to exit.
     ///
-    /// Returns `true` if a result was sent, in which case `rollout` is stale.
+    /// Returns `true` if a result was sent to the registry, in which case `rollout` is stale.
     pub(super) async fn advance(
         &mut self,
         admin: &AdminClient,
@@ -97,8 +98,9 @@ impl CheckRunner {
             run.result = Some((&mut run.task).await.map_err(std::io::Error::from)?);
         }
 
-        // Results are normally only reported while the rollout is waiting for them. A failure must
-        // still roll back the release even if an operator has resumed the rollout in the meantime.
+        // Normally, a result is only reported if the rollout is still paused for this check.
+        // Failures are the exception: they must roll back the release even if an operator has since
+        // resumed the rollout.
         let is_awaited = awaited == Some(run.step);
         let must_report = |result: &&CheckResult| {
             is_awaited || (matches!(result.outcome, Outcome::Failed(_)) && !has_ended(rollout))
@@ -160,8 +162,8 @@ impl Run {
         })
     }
 
-    /// Resumes, pauses or aborts the rollout based on `result`. Returns `false` if a retry is
-    /// needed.
+    /// Resumes, pauses or aborts the rollout based on `result`. Returns `false` if the request to
+    /// the registry needs to be retried.
     async fn report(
         &self,
         result: &CheckResult,
@@ -201,7 +203,8 @@ impl Run {
             Err(error) => error,
         };
 
-        // The rejection is irrelevant if the rollout has ended in the meantime.
+        // The registry rejected the update. That isn't an error if the rollout has ended in the
+        // meantime.
         let current = admin.rollout(&RolloutKey::Id(rollout.id)).await;
         if current.is_ok_and(|response| has_ended(response.rollout())) {
             return Ok(true);

@@ -32,7 +32,7 @@ pub(super) async fn check_in_effect(context: &Context, rollout: &Rollout) -> Res
     }
 
     let admin = context.admin.clone().with_timeout(replaced::CHECK_TIMEOUT);
-    // An unreachable registry is no evidence that the step was undone.
+    // If the registry is unreachable, assume that the weight change is still in effect.
     let Ok(current) = admin.rollout(&RolloutKey::Id(rollout.id)).await else {
         return Ok(());
     };

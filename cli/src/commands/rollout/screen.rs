@@ -103,7 +103,8 @@ fn render_steps(rollout: &Rollout) -> String {
     wrapped("steps:", DIM, &text)
 }
 
-/// Renders the scheduled teardown if there is one, or else how close and how safe a rollback is.
+/// Renders the scheduled teardown, if any. Otherwise, shows how close the canary is to being rolled
+/// back, and whether a rollback would be safe.
 fn render_safety(rollout: &Rollout) -> String {
     if let Some(left) = rollout.teardown_in() {
         let when = if left.is_zero() {
@@ -118,16 +119,17 @@ fn render_safety(rollout: &Rollout) -> String {
         return String::new();
     }
 
-    // The evidence only reflects error counts, so it can be low while a signal that compares means
-    // is failing. Hide it when any signal fails, to avoid an apparent contradiction.
+    // The evidence figure shows how close the canary is to a rollback, based only on error counts.
+    // It can be low while a signal that compares means is failing. Hide the figure when any signal
+    // fails, so that the screen doesn't contradict itself.
     let has_failed_signal = rollout
         .targets
         .iter()
         .flat_map(|target| &target.analysis)
         .flat_map(|analysis| &analysis.signals)
         .any(|signal| signal.verdict() == SignalVerdict::Fail);
-    // Also hide the evidence once the canaries receive all traffic, since there are no control
-    // requests to compare them with.
+    // Also hide the figure once the canaries receive all traffic, since the controls then have no
+    // requests to compare against.
     if has_failed_signal
         || rollout
             .targets

@@ -139,7 +139,7 @@ fn joined_note(rollout: &Rollout) -> String {
         ". To restart it with different flags, add --replace"
     };
     format!(
-        "joined rollout {}, which keeps its plan{advice}",
+        "joined rollout {}, which keeps its original plan{advice}",
         rollout.id
     )
 }

@@ -80,8 +80,8 @@ pub(super) async fn for_started(
     rollout: &Rollout,
     check: Option<CheckRunner>,
 ) -> Result<(), CliError> {
-    // Without a terminal, the status screen isn't printed until the end. Print its warnings now,
-    // while there's still time to act on them.
+    // Without a terminal, the status screen isn't printed until the wait ends. Print the rollout's
+    // warnings now, while the user can still act on them.
     if !context.output.is_interactive() {
         for warning in &rollout.warnings {
             context.output.warn(warning);
@@ -92,7 +92,7 @@ pub(super) async fn for_started(
     finish(context, &outcome).await
 }
 
-/// Follows a bake that must pass before this command can start its own.
+/// Waits for a bake that is already running and must pass before this command can start another.
 ///
 /// Prints no result on success, so that stdout only contains the final bake's result.
 pub(super) async fn for_earlier_bake(context: &Context, bake: &Rollout) -> Result<(), CliError> {
@@ -104,7 +104,8 @@ pub(super) async fn for_earlier_bake(context: &Context, bake: &Rollout) -> Resul
         return Ok(());
     }
 
-    let hint = "the running bake has different options; use --replace to restart it with yours";
+    let hint =
+        "the running bake has different options; use --replace to restart it with the new options";
     finish(context, &outcome)
         .await
         .map_err(|error| match error.reason() {
@@ -125,8 +126,9 @@ async fn for_outcome(
     let interrupted = shutdown_requested()?;
 
     let ended = tokio::select! {
-        // A signal may also kill the `--check` command. Poll for signals first, so that an
-        // interrupted check isn't treated as a failure that aborts the rollout.
+        // An OS signal that interrupts this process may also kill the `--check` command. Poll for
+        // the interruption first, or the killed check could count as a failure and abort the
+        // rollout.
         biased;
         () = interrupted => Err("interrupted".to_owned()),
         result = follow(&admin, key, group, check, &mut progress) => Ok(result),
@@ -149,7 +151,7 @@ async fn wait_for_timeout(context: &Context) -> Duration {
     limit
 }
 
-/// Polls the rollout and runs its checks until it ends or needs an operator.
+/// Polls the rollout, running `--check` when needed, until the rollout ends or needs an operator.
 async fn follow(
     admin: &AdminClient,
     mut key: RolloutKey,
@@ -190,9 +192,10 @@ async fn follow(
 /// Checks that the service's latest rollout is the one that the user asked for.
 fn check_release(rollout: &Rollout, service: &str, group: Option<&str>) -> Result<(), CliError> {
     let hint = format!("to list the rollouts: trimtab rollout status {service} --list");
-    // Reject bakes, because exit code 0 for a passing bake would imply a completed rollout.
+    // Reject bakes. A passing bake would exit with code 0, which a script would take to mean that a
+    // rollout had completed.
     if is_bake(rollout) {
-        let message = format!("service {service} has had a bake since its last rollout");
+        let message = format!("service {service} has been baked since its last rollout");
         return Err(CliError::new(ErrorReason::Rejected, message).hint(hint));
     }
 
@@ -227,7 +230,8 @@ async fn finish(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
     let context = context.for_next_change();
     let confirm = async || confirmation::wait_for_callers(&context, rollout, Instant::now()).await;
 
-    // Only propagate a print error on success, so that it can't mask a failed rollout's exit code.
+    // Only return a print error if the rollout succeeded. If the rollout failed, the exit code must
+    // reflect that failure.
     let (exit, outcome) = match rollout.state() {
         RolloutState::Completed => return confirm().await.and(print_result),
         RolloutState::RolledBack => {

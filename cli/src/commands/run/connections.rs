@@ -53,7 +53,8 @@ pub(crate) async fn count(address: &str, port: u16) -> Result<usize, CountError>
     let ips: Vec<IpAddr> = resolved.map(|address| address.ip()).collect();
 
     let mut open = count_in(&read_tables().await?, &ips, port);
-    // A count of zero stops the child, so read again in case the kernel skipped a line.
+    // The kernel occasionally omits a line from the socket table. A false count of zero would stop
+    // the child too early, so confirm with a second read.
     if open == Some(0) {
         open = count_in(&read_tables().await?, &ips, port);
     }
@@ -66,8 +67,8 @@ pub(crate) async fn owner(client: SocketAddr, server: SocketAddr) -> Option<u32>
     owner_in(&tables, client, server)
 }
 
-/// Looks up a connection's owner by both addresses, since connections to different servers can
-/// share a local port.
+/// Returns the UID that owns a connection. Matches both the client and server addresses, since
+/// connections to different servers can share a local port.
 fn owner_in(tables: &str, client: SocketAddr, server: SocketAddr) -> Option<u32> {
     let mut sockets = tables.lines().filter_map(Socket::parse);
     let connection = sockets.find(|socket| {

@@ -61,7 +61,8 @@ pub(crate) enum RegistryEvent {
     Unavailable(String),
     /// The registry is reachable again.
     Available,
-    /// The drain finished. Carries the callers that didn't ack, or the error if that is unknown.
+    /// The drain finished. Carries the callers that didn't ack, or an error if that list couldn't
+    /// be obtained.
     Drained(Result<Vec<String>, String>),
     /// Deregistration succeeded, or couldn't be confirmed for the given reason.
     Deregistered(Result<(), String>),
@@ -73,7 +74,8 @@ pub(crate) enum DesiredStatus {
     Absent,
     /// Like `Absent`, but also reports that the child exited on its own.
     Exited(ChildExit),
-    /// STARTING, with a reason that is empty for the first few seconds.
+    /// Registered as STARTING. Carries the reason that the instance isn't ready, or an empty string
+    /// during the first few seconds.
     Unready(String),
     Ready,
     Draining,

@@ -25,15 +25,17 @@ use crate::commands::run::registration::RegistrationTask;
 use crate::commands::run::supervisor::Supervisor;
 use crate::commands::run::termination::Termination;
 
-/// Signals that aren't forwarded to the child. All others are caught and forwarded, since most
-/// would otherwise terminate or suspend the supervisor without a drain.
+/// Signals that aren't forwarded to the child.
+///
+/// Every other signal is caught and forwarded. If left uncaught, most would terminate or suspend
+/// the supervisor without draining the instance.
 const NOT_FORWARDED: [Signal; 15] = [
     // The supervisor handles these itself.
     Signal::TERM,
     Signal::INT,
     Signal::CHILD,
-    // Forwarding Ctrl-Z would suspend the child while the supervisor kept it registered, so let the
-    // signal suspend the supervisor instead.
+    // Let Ctrl-Z suspend the supervisor. If the signal were forwarded, the supervisor would keep a
+    // suspended child registered.
     Signal::TSTP,
     // These can't be caught.
     Signal::KILL,
@@ -60,8 +62,8 @@ const SIGNALS_QUEUED_MAX: usize = 64;
 /// Capacity of the registry event queue. The registration task waits when it's full.
 const EVENTS_QUEUED_MAX: usize = 8;
 
-/// How often to poll for the process group to exit. There is no SIGCHLD if its last process isn't a
-/// direct child.
+/// How often to check whether the child's process group has exited. Polling is needed because the
+/// group's last process may not be the supervisor's direct child, in which case no SIGCHLD arrives.
 const REAP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Everything needed to run and register the child.
@@ -100,12 +102,12 @@ struct Executor {
     termination: Option<Termination>,
 }
 
-/// Supervises the child until it exits or its group is torn down.
+/// Supervises the child until it exits or the instance's group is torn down.
 ///
-/// Must be awaited on the main thread, because the child is killed when the thread that spawned it
-/// exits.
+/// Must be awaited on the main thread, because the child is killed if the spawning thread exits.
 ///
 /// # Errors
+///
 /// Fails if a signal handler can't be installed.
 pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
     let mut terminate = signal(SignalKind::terminate())?;
@@ -121,8 +123,8 @@ pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Termination> {
     if port == Port::Proxied {
         plan.check.expect_proxy();
     }
-    // If another process already passes the health check, the instance would become ready and send
-    // traffic to the wrong process.
+    // Refuse to start if another process on this port already passes the health check. The instance
+    // would otherwise become ready, and its traffic would reach that other process.
     if port == Port::Open && plan.check.probe(plan.check_timeout).await.is_ok() {
         let reason =
             "the address is in use by another process that already passes the health check"

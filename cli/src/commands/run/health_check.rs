@@ -29,8 +29,10 @@ const SYNTAX_HELP: &str = "expected http://HOST:PORT/PATH, https://HOST:PORT/PAT
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
 
-/// How long a port proxy such as Docker's may take to close a connection that it accepted when
-/// nothing is listening behind it.
+/// How long to wait to see whether a new connection is closed.
+///
+/// A port proxy such as Docker's accepts a connection even if nothing is listening behind the
+/// proxy, then closes the connection shortly afterward.
 const PROXY_CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The port's state before the child starts.
@@ -49,8 +51,8 @@ pub(crate) struct Check {
     uses_tls: bool,
     /// The instance's certificate, if it serves TLS. The child must present the same identity.
     credentials: Option<Credentials>,
-    /// Whether a proxy fronts the port, in which case connecting doesn't prove that the child is
-    /// up.
+    /// Whether a proxy accepts connections on the child's behalf. If so, a successful connection
+    /// doesn't prove that the child is up.
     is_proxied: bool,
 }
 
@@ -89,7 +91,7 @@ enum SyntaxError {
     UserName,
     #[error("the URL has no port")]
     MissingPort,
-    #[error("a tcp check takes no path")]
+    #[error("a tcp check must not include a path")]
     TcpPath,
     #[error("unsupported scheme")]
     UnknownScheme,
@@ -229,8 +231,9 @@ impl Check {
         })
     }
 
-    /// Returns an additional TLS handshake check against `registered_address` if the instance
-    /// serves TLS but this check is plaintext.
+    /// Returns a second check that performs a TLS handshake with `registered_address`.
+    ///
+    /// Returns `None` unless the instance serves TLS and `self` is a plaintext check.
     pub(crate) fn handshake(&self, registered_address: &str) -> Option<Self> {
         (self.credentials.is_some() && !self.uses_tls).then(|| Self {
             protocol: Protocol::Tcp,
@@ -348,8 +351,8 @@ async fn send(
 
 /// Drives `connection` until `response` resolves.
 ///
-/// The connection may close just as the response arrives, so its completion is ignored to avoid a
-/// race.
+/// Keeps waiting for `response` even if `connection` finishes first, because the server may close
+/// the connection just as the response arrives.
 async fn drive<T>(connection: impl Future, response: impl Future<Output = T>) -> T {
     let connection = async {
         connection.await;
@@ -436,7 +439,7 @@ mod tests {
             ("tcp://127.0.0.1", "no port"),
             ("grpc://127.0.0.1:0", "no port"),
             ("http://127.0.0.1:", "no port"),
-            ("tcp://127.0.0.1:1/x", "no path"),
+            ("tcp://127.0.0.1:1/x", "must not include a path"),
             ("udp://127.0.0.1:1", "unsupported scheme"),
             ("http://me@127.0.0.1:1/", "user name"),
             ("health", "no port"),

@@ -182,7 +182,7 @@ impl fmt::Display for LogEvent {
                 "drain not acknowledged by these callers: {}",
                 format_callers(callers)
             ),
-            Self::DrainSkipped => write!(f, "received another shutdown signal: skipping the drain"),
+            Self::DrainSkipped => write!(f, "received another shutdown signal; skipping the drain"),
             Self::Stopping { cause, timeout } => {
                 write!(
                     f,
@@ -190,7 +190,7 @@ impl fmt::Display for LogEvent {
                     format_duration(*timeout)
                 )
             }
-            Self::Killed => write!(f, "process still running after the stop signal: killing it"),
+            Self::Killed => write!(f, "process still running after the stop signal; killing it"),
             Self::Exited { exit } => write!(f, "process {exit}"),
             Self::Deregistered => write!(f, "deregistered"),
             Self::DeregistrationFailed { reason } => {

@@ -22,10 +22,11 @@ const NAME: &str = "run-guarded";
 /// Path to the running binary, which stays valid even if the file is replaced on disk.
 const SELF_EXE: &str = "/proc/self/exe";
 
-/// Returns a command that runs `program` and is killed when this process dies.
+/// Returns a command that runs `program`, arranging for the child to be killed when this process
+/// dies.
 ///
-/// Spawn it from a thread that lives as long as the process, because Linux treats the spawning
-/// thread as the parent.
+/// Spawn the command from a thread that lives as long as this process. Linux kills the child as
+/// soon as the spawning thread exits.
 pub(super) fn command(program: &OsStr, name: &OsStr) -> Command {
     let mut command = Command::new(SELF_EXE);
     let parent = getpid().as_raw_nonzero().to_string();
@@ -57,7 +58,8 @@ fn exec(arguments: &mut ArgsOs) -> io::Result<Infallible> {
     let name = next()?;
 
     set_parent_process_death_signal(Some(Signal::KILL))?;
-    // The parent may have died before the signal was requested.
+    // If the parent died before the parent-death signal was set up, no signal will arrive. Check
+    // that the parent is still alive.
     let parent = parent.to_str().and_then(|parent| parent.parse().ok());
     if getppid() != parent.and_then(Pid::from_raw) {
         return Err(io::Error::other("the supervisor has exited"));

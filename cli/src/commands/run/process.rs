@@ -28,8 +28,8 @@ pub(crate) struct Program {
 
 /// The running child and its process group.
 ///
-/// `id` is both the PID and the process group ID, so it can't be reused while the group has
-/// members.
+/// `id` is both the child's PID and the process group ID. The kernel won't reuse that number while
+/// any process remains in the group.
 #[derive(Debug)]
 pub(crate) struct Process {
     id: Pid,
@@ -74,8 +74,9 @@ impl Program {
     /// # Errors
     /// Fails if the process can't be spawned.
     pub(crate) fn start(&self) -> io::Result<Process> {
-        // Adopt and reap orphans here. A container's PID 1 may not reap them, and their zombies
-        // would keep the process group alive forever.
+        // Make the supervisor adopt and reap the child's orphaned descendants. A container's PID 1
+        // may never reap them, and the resulting zombies would keep the process group alive
+        // forever.
         #[cfg(target_os = "linux")]
         let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
 
@@ -106,7 +107,8 @@ impl Program {
         crate::commands::run::parent_death_signal::command(self.path.as_os_str(), &self.name)
     }
 
-    /// Runs the application directly. Outside Linux, it survives if the supervisor is killed.
+    /// Returns a command that runs the application directly. Outside Linux, the application keeps
+    /// running if the supervisor is killed.
     #[cfg(not(target_os = "linux"))]
     fn bare_command(&self) -> Command {
         let mut command = Command::new(&self.path);
@@ -145,8 +147,8 @@ impl Process {
         self.id.as_raw_nonzero().get().unsigned_abs()
     }
 
-    /// Signals only the direct child, since a reload signal sent to the whole group could kill its
-    /// workers.
+    /// Sends a signal to the direct child only. Sending a reload signal to the whole process group
+    /// could kill the child's worker processes.
     pub(crate) fn signal(&self, signal: Signal) {
         if self.exit.is_none() {
             // An error means that the child has already exited.

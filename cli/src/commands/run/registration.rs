@@ -16,8 +16,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// How long to let an in-flight registration finish after the desired status changes. If it
-/// succeeds, its handle is needed to drain or deregister the instance.
+/// How long to let an in-flight registration finish after the desired status changes. The
+/// registration may still succeed, and the instance can't be drained or deregistered without the
+/// resulting handle.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Registers, drains and deregisters one instance, retrying with backoff.

@@ -31,15 +31,15 @@ const STARTUP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long startup health checks may fail before the error is logged and reported.
 const PENDING_LOG_DELAY: Duration = Duration::from_secs(5);
 
-/// Minimum interval between updates to the not-ready reason. Each update is a registry write, so a
-/// check that alternates between two errors must be rate limited.
+/// Minimum interval between updates to the instance's not-ready reason. Without this limit, a
+/// health check that alternates between two errors would cause a registry write on every run.
 const REASON_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long to wait for deregistration before leaving the lease to expire.
 pub(crate) const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Grace period after the drain timeout, since the list of lagging callers only arrives once that
-/// timeout has expired.
+/// How much longer than the drain timeout to wait for the drain's result. If some callers never
+/// ack, the result that names them only arrives after the timeout.
 const DRAIN_RESPONSE_GRACE: Duration = Duration::from_millis(500);
 
 /// How often to count open connections while waiting for in-flight requests.
@@ -204,12 +204,12 @@ impl Supervisor {
 
     /// Registers the instance as not ready before the child opens its port.
     ///
-    /// This evicts any dead instance at the same address, whose traffic would otherwise reach the
-    /// child before it's ready.
+    /// A dead instance may still be registered at the same address, and its traffic would reach the
+    /// child too early. Registering now evicts the dead instance.
     fn on_started(&mut self, process: u32) {
         self.log(LogEvent::Started { process });
         // If the port was already open, a live instance may own this address. Registering would
-        // evict it, so wait until the child is ready.
+        // evict that instance, so don't register until the child is ready.
         if !self.config.is_port_open {
             self.may_be_registered = true;
             self.set_desired(DesiredStatus::Unready(String::new()));

@@ -1,11 +1,11 @@
 //! A local xDS relay that lets the child's gRPC clients work without a bootstrap file.
 //!
-//! A bootstrap needs the registry's xDS address, which only the registry knows, yet the child must
-//! be able to start while the registry is down. The bootstrap therefore points to a loopback port
-//! that relays each connection to a replica. This also gives failover to the Go and Java clients,
-//! which only accept one address.
+//! A gRPC bootstrap config must contain an xDS address. That address has to be fetched from the
+//! registry, but the child must be able to start while the registry is down. The bootstrap
+//! therefore points to a loopback port, and the relay forwards each connection to a replica. The
+//! relay also provides failover for the Go and Java clients, which only accept one address.
 //!
-//! A Unix socket wouldn't work, because gRPC for Python and Java sends its path as the
+//! A Unix socket wouldn't work. gRPC for Python and Java would send the socket's path as the
 //! `:authority`, which isn't valid HTTP/2.
 
 use std::env;
@@ -128,8 +128,8 @@ async fn serve(listener: TcpListener, mut replicas: Replicas) {
 impl Replicas {
     /// Returns whether `client` may use the relay.
     ///
-    /// With TLS, relayed connections authenticate as the instance, so access is limited to this
-    /// process's user, who can already read the key.
+    /// With TLS, relayed connections authenticate with the instance's certificate. Access is then
+    /// limited to the user running this process, since that user can already read the private key.
     async fn is_authorized(&self, client: &TcpStream) -> bool {
         let (Ok(client_address), Ok(relay_address)) = (client.peer_addr(), client.local_addr())
         else {
@@ -163,7 +163,8 @@ impl Replicas {
     }
 
     async fn connect_to_known(&mut self) -> Option<ClientStream> {
-        // A hung replica still accepts connections, so a fixed order could pick it on every retry.
+        // Try the replicas in random order. A hung replica still accepts connections, so with a
+        // fixed order every retry could reach that same replica.
         self.addresses.shuffle(&mut rand::rng());
         for address in &self.addresses {
             if let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT, self.connect_to(address)).await {

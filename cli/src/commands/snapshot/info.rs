@@ -23,7 +23,8 @@ pub(super) struct SnapshotInfo {
     replica: u64,
     index: u64,
     term: u64,
-    /// Number of included log entries that the replica didn't know to be committed.
+    /// Number of log entries in this state that may be uncommitted, because the replica hadn't
+    /// learned of their commit.
     unconfirmed_entries: u64,
     /// Highest index that the replica knew to be committed. Only set for data directories.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -200,7 +201,8 @@ impl SnapshotInfo {
             .collect();
         let members = members.join(", ");
         match self.snapshot_index {
-            // Later membership changes are only in the log and aren't reflected here.
+            // The member list is only current as of this index. Later membership changes are in the
+            // Raft log and aren't shown.
             Some(index) => line("members", &format!("{members} (as of index {index})")),
             None => line("members", &members),
         }

@@ -31,8 +31,8 @@ Examples:
   trimtab snapshot save survivor.snap --endpoints 10.0.0.2:7070 --allow-stale
   trimtab snapshot save survivor.snap --data-dir /var/lib/trimtab";
 
-/// Default timeout for finding a replica with a quorum. Each replica without one takes 3 seconds to
-/// respond.
+/// Default timeout for finding a replica that has a quorum. Each attempt on a replica without a
+/// quorum takes 3 seconds.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]

@@ -91,7 +91,8 @@ impl Target {
                         stdout.write_all(&content).and_then(|()| stdout.flush())
                     }
                 };
-                // Unlike elsewhere, a broken pipe is an error because it truncates the backup.
+                // Other commands ignore a broken pipe. Here it must be an error, because the backup
+                // would be truncated.
                 write_result.map_err(|source| BackupError::File {
                     action: "write",
                     path: name.to_owned(),

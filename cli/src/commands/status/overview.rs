@@ -20,7 +20,8 @@ const ALARMS_SHOWN_MAX: usize = 3;
 /// How long a finished rollout stays in the overview.
 const RECENT_ROLLOUT_WINDOW: Duration = Duration::from_secs(3_600);
 
-/// The services to display. Unless `--all` is set, excludes those with no instances for a day.
+/// The services to display. Services that have had no instances for a day are hidden unless `--all`
+/// is set.
 #[derive(Debug, Serialize)]
 pub(super) struct Listing {
     #[serde(flatten)]
@@ -155,7 +156,7 @@ fn lines_below_row(status: &DescribeResponse) -> String {
     }
 
     // Omit alarms that are symptoms of another service's failure. This service's row already shows
-    // the errors and is listed under the likely cause.
+    // the errors, and appears under the service that probably caused them.
     let alarms: Vec<_> = status
         .alarms
         .iter()

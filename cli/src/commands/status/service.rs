@@ -141,7 +141,7 @@ fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
         "GROUP",
         "STATE",
         ">READY",
-        ">INTENDED",
+        ">WEIGHT",
         ">OBSERVED",
         ">REQUESTS",
         ">ERRORS",
@@ -173,8 +173,8 @@ fn group_table(groups: &[&GroupStatus], status: &DescribeResponse) -> String {
     table.render()
 }
 
-/// Renders notes on requests that the group table doesn't show, and on estimated or unknown
-/// latencies.
+/// Renders the notes below the group table. They cover requests that the table doesn't show, and
+/// latencies that are estimated or unknown.
 fn render_request_notes(groups: &[&GroupStatus]) -> String {
     let list_groups = |item: fn(&GroupStatus) -> Option<String>| {
         let items: Vec<String> = groups.iter().filter_map(|group| item(group)).collect();
@@ -392,8 +392,8 @@ fn render_third_party_callers(status: &DescribeResponse, uses_tls: bool) -> Stri
         more => format!("and {} more\n", format_count(more as u64)),
     };
 
-    // Don't truncate names under TLS. They end with the caller's identity, which an operator needs
-    // in full to revoke it.
+    // With TLS, a caller's name ends with its identity. Don't truncate the name, because revoking
+    // an identity requires the full string.
     if !uses_tls {
         table.fit(1, 10);
     }
@@ -453,10 +453,10 @@ mod tests {
 catalog: v41 99%, v42 1%, revision 8815, route set by revision 8812
 1,203 of 1,204 callers use this route; observed over 10.0 s
 alarm: v42 fails
-GROUP  STATE   READY  INTENDED  OBSERVED  REQUESTS  ERRORS    P50    P99
-v41    active    4/4       99%       99%     990/s   0.00%  0.9ms  7.8ms
-v42    active    4/4        1%        1%      10/s  50.00%  0.9ms  7.8ms
-v43    dark      4/4        0%         -         -       -      -      -
+GROUP  STATE   READY  WEIGHT  OBSERVED  REQUESTS  ERRORS    P50    P99
+v41    active    4/4     99%       99%     990/s   0.00%  0.9ms  7.8ms
+v42    active    4/4      1%        1%      10/s  50.00%  0.9ms  7.8ms
+v43    dark      4/4      0%         -         -       -      -      -
 "
         );
     }

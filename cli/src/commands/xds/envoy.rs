@@ -129,7 +129,8 @@ pub(super) fn bootstrap(
                 "grpc_services": [{ "envoy_grpc": { "cluster_name": REGISTRY_CLUSTER } }],
             },
         },
-        // Rules match the joined values of a repeated header, as in all other clients.
+        // If a header is repeated, make Envoy join its values before matching routing rules, as all
+        // other clients do.
         "layered_runtime": { "layers": [{
             "name": "trimtab",
             "static_layer": { "envoy.reloadable_features.match_headers_individually": false },

@@ -59,8 +59,9 @@ impl Servers {
         Ok(Servers(servers.collect::<Result<_, _>>()?))
     }
 
-    /// Returns a single target URI covering all replicas, since gRPC fails over within a target but
-    /// not between `xds_servers` entries.
+    /// Returns a single gRPC target URI that covers all replicas.
+    ///
+    /// gRPC fails over between the addresses in one target, but not between `xds_servers` entries.
     ///
     /// One server yields a `dns:` URI, the only kind that Go and Java support. Multiple servers are
     /// resolved now and yield an `ipv4:` or `ipv6:` address list.

@@ -13,8 +13,8 @@ use super::servers::Servers;
 use crate::args::GlobalArgs;
 use crate::error::{CliError, ErrorReason};
 
-/// This name and the secret names below must match those in the upstream TLS settings that the
-/// registry sends over xDS.
+/// The name of the gRPC certificate provider. The registry's xDS responses refer to this name and
+/// to the secret names below, so both sides must agree.
 const PROVIDER: &str = "trimtab";
 const CERTIFICATE_SECRET: &str = "trimtab-certificate";
 const CA_SECRET: &str = "trimtab-ca";
@@ -157,9 +157,10 @@ impl TlsFiles {
     }
 }
 
-/// Atomically replaces a file by writing a new one and renaming it.
+/// Atomically replaces a file by renaming a new file over it.
 ///
-/// This avoids following a symlink planted by another user who owns the directory.
+/// Writing in place would be unsafe: if another user owns the directory, they could plant a symlink
+/// at `path`.
 fn replace_file(path: &Path, text: &str) -> io::Result<()> {
     let new = path.with_extension("json.new");
     // Clean up any leftover from an earlier run. If removal fails, `create_new` reports an error.

@@ -20,7 +20,7 @@ fn cookieless_polls_count_as_one_caller_and_delay_teardown() {
         "127.0.0.1, ReactorNetty"
     );
     let rejection = registry.run(&["teardown", "catalog", "v1"]).stderr;
-    assert!(rejection.contains("haven't acked"), "{rejection}");
+    assert!(rejection.contains("haven't acknowledged"), "{rejection}");
 }
 
 #[test]

@@ -80,7 +80,7 @@ fn slow_release_fails_analysis_and_suggests_threshold() {
     };
     let _caller = Caller::start(&releases, CATALOG, faults);
     let started = releases.expect(0, "rollout start catalog v2 --steps 50% --step-time 1s");
-    assert_contains_in_order(&started.stdout, &["one minute becomes 12 s"]);
+    assert_contains_in_order(&started.stdout, &["windows are shortened to 12 s"]);
     releases
         .registry
         .until(&["rollout", "status", "catalog"], |status| {

@@ -13,8 +13,8 @@ use crate::outcome::Outcome;
 use crate::sticky::Bucket;
 use crate::view::InstanceStatus;
 
-/// Outlier detection treats a canceled request as a failure if it waited at least this multiple of
-/// the expected latency, because the application probably timed it out.
+/// A request canceled after this multiple of the expected latency probably hit an application
+/// timeout, so outlier detection counts it as a failure.
 const LATE_CANCEL_LATENCY_FACTOR: u32 = 8;
 
 /// Requests canceled sooner than this never count as failures.
@@ -114,7 +114,8 @@ impl<C: Connection> Endpoint<C> {
             .record_request_start(&self.id, request, bucket, follows_weights, now)
     }
 
-    /// Links an attempt to its streamed body, so the endpoint isn't blamed for the body's problems.
+    /// Tracks an attempt's streamed request body, so that a slow or failed upload isn't blamed on
+    /// the endpoint.
     pub fn track_upload(&self, request: &mut InFlightRequest, upload: Arc<Upload>) {
         self.group_load.track_upload(request, upload);
     }
@@ -155,7 +156,7 @@ impl<C: Connection> Endpoint<C> {
     /// Returns `true` if the endpoint just reached the consecutive failure limit, in which case
     /// [`EndpointSet::tick`](crate::balance::endpoint_set::EndpointSet::tick) should run soon to
     /// eject it.
-    #[must_use = "the endpoint may have to be ejected"]
+    #[must_use = "the endpoint may need to be ejected"]
     pub fn record_request_end(
         &self,
         request: &InFlightRequest,

@@ -14,16 +14,16 @@ use crate::balance::picker_state::EndpointGroupState;
 use crate::policy::Balancing;
 use crate::sticky::StickyKey;
 
-/// How many unavailable endpoints round robin skips before falling back to any available one.
-/// Endpoints can disconnect after the picker is built.
+/// Endpoints can disconnect after the picker is built. Round robin skips up to this many
+/// unavailable endpoints, then falls back to scanning the whole group.
 const TURNS_SKIPPED_MAX: usize = 8;
 
-/// Number of picks that a retry compares. With five, only about one retry in a thousand goes to a
-/// hung endpoint when half the group is hung.
+/// A retry picks this many endpoints and uses the least loaded. With five picks, even if half the
+/// group is hung, only about one retry in a thousand goes to a hung endpoint.
 const PICKS_PER_RETRY: usize = 5;
 
-/// Latencies within this factor of each other are treated as equal. At low request rates, acting on
-/// such noise would send all traffic to one endpoint.
+/// Latencies within this factor of each other are treated as equal. Otherwise, at low request
+/// rates, a small random difference would send all traffic to one endpoint.
 const LATENCY_TOLERANCE: f64 = 2.0;
 
 /// Sentinel for a hash table entry whose endpoint isn't currently in rotation.
@@ -98,8 +98,9 @@ impl<T> EndpointGroup<T> {
             None => Vec::new(),
         };
 
-        // Apply slow start only after collecting the hash table's input and selecting the active
-        // endpoints. Applied earlier, it could trigger panic mode, and every step would remap keys.
+        // Slow start scales capacities, so apply it last. If `into_active` saw the scaled values,
+        // it could enter panic mode. If the hash table used them, every slow start step would remap
+        // keys.
         let mut endpoints = group.into_active();
         for (_, candidate) in &mut endpoints {
             candidate.capacity *= candidate.slow_start_step;

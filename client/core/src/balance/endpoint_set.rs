@@ -106,8 +106,8 @@ impl<C: Connection> EndpointSet<C> {
         now: Instant,
         connect: impl FnMut(&Arc<str>, Option<&Arc<str>>) -> Arc<C>,
     ) {
-        // Revisions aren't comparable across clusters, so treat any address reuse reported by a
-        // different cluster as new.
+        // Check whether an address has been reused since the previous view. Revisions aren't
+        // comparable across clusters, so after a cluster change, any reported reuse counts.
         let known_revision = if cluster == self.cluster {
             self.received_view.revision
         } else {
@@ -157,7 +157,8 @@ impl<C: Connection> EndpointSet<C> {
         let is_healthy = |instance: &Instance| is_healthy(&self.endpoints, instance);
         let released = self.retained.release(is_healthy, now);
         let has_subset = |group: &Group| self.subset_size(group).is_some();
-        // Subsets replace their disconnected instances, so they can change without a new view.
+        // A subset can change without a new view, because disconnected instances are replaced.
+        // Recompute subsets on every tick.
         if released || self.view.groups.iter().any(has_subset) {
             let view = self.retained.add_to(&self.received_view);
             self.set_endpoints(view, now, &mut connect);
@@ -223,16 +224,16 @@ impl<C: Connection> EndpointSet<C> {
         picker
     }
 
-    /// Returns a counter for requests intended for unreachable groups, or `None` if there are no
-    /// such groups.
+    /// Returns a counter for the requests that unreachable groups would have received, or `None` if
+    /// there are no such groups.
     fn unreachable_counter(
         &mut self,
         fallback: &Fallback,
         now: Instant,
         rng: &mut impl Rng,
     ) -> Option<UnreachableCounter> {
-        // Skip drained groups, which are unreachable on purpose. The registry also ignores these
-        // counts during a drain, but it can't do so if our report arrives long after the drain.
+        // Don't report drained groups, which are unreachable on purpose. The registry ignores
+        // unreachable counts during a drain, but our report could arrive long after the drain ends.
         let mut groups = fallback.unreachable.clone();
         groups.retain(|group| !self.view.is_drained(group));
 
@@ -290,9 +291,9 @@ impl<C: Connection> EndpointSet<C> {
             .collect()
     }
 
-    /// Returns one flag per instance in `group`, indicating whether to connect to it.
-    ///
-    /// Without subsetting, every instance is selected. With it, disconnected instances get
+    /// Returns one flag per instance in `group`: `true` if this caller should connect to the
+    /// instance.
+    /// Without subsetting, every instance is selected. With subsetting, disconnected instances get
     /// replacements, and connections beyond the subset size are deducted from `spare`.
     fn select(&self, group: &Group, endpoints: &Endpoints<C>, spare: &mut usize) -> Vec<bool> {
         let Some(size) = self.subset_size(group) else {
@@ -465,7 +466,7 @@ fn has_moved<C: Connection>(endpoint: &Endpoint<C>, instance: &Instance) -> bool
         || endpoint.tls_identity != instance.tls_identity
 }
 
-/// Returns an existing endpoint's connection for use by its replacement.
+/// Returns `existing`'s connection, to be reused when the endpoint is rebuilt for `instance`.
 fn reuse_connection<C: Connection>(existing: &Endpoint<C>, instance: &Instance) -> Arc<C> {
     // Connection attempts may have failed before the instance became ready. Skip the backoff so
     // that it can start receiving traffic right away.

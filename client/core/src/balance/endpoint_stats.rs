@@ -21,10 +21,11 @@ pub enum ConnectionState {
     Connecting,
     /// Ready for requests.
     Connected,
-    /// Unreachable, but likely to recover. Traffic fails over, and requests that have nowhere else
-    /// to go wait for it.
+    /// The instance is unreachable, but likely to recover. Traffic fails over to other instances.
+    /// If there are none, requests wait for the reconnection.
     Reconnecting,
-    /// Unreachable, and requests don't wait for it. Connection attempts continue with backoff.
+    /// The instance is unreachable, and requests don't wait for a reconnection. Connection attempts
+    /// continue with backoff.
     Disconnected,
 }
 
@@ -121,8 +122,8 @@ impl EndpointStats {
     }
 
     /// Returns `true` if the registry has listed the instance since the last disconnect.
-    ///
-    /// Until it does, a new connection could be to an unrelated process at the same address.
+    /// After a disconnect, an unrelated process could take over the address. A new connection is
+    /// therefore unverified until the registry lists the instance again.
     pub(crate) fn is_verified(&self) -> bool {
         self.is_verified.load(Ordering::Acquire)
     }

@@ -169,9 +169,8 @@ fn choose_level<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> Fall
 
 impl<T> CandidateGroup<T> {
     /// Returns `true` if any endpoint is connected or connecting.
-    ///
-    /// Connecting endpoints count so that the first group to connect doesn't briefly receive all
-    /// the traffic.
+    /// If endpoints that are still connecting were excluded, the first group to connect would
+    /// briefly receive all the traffic.
     pub(crate) fn is_reachable(&self) -> bool {
         self.candidates
             .iter()

@@ -13,9 +13,8 @@ pub(crate) struct HashBuckets {
 
 impl HashBuckets {
     /// Assigns bucket ranges, given each group's weight and its index among the active groups.
-    ///
-    /// The index is `None` for a group that can't receive traffic. That group's range is split
-    /// among the others by weight, which leaves their existing buckets in place.
+    /// The index is `None` for a group that can't receive traffic. The active groups keep their own
+    /// buckets, and divide that group's buckets among themselves by weight.
     pub(crate) fn new(groups: &[(u32, Option<usize>)]) -> Self {
         let active: Vec<(u32, usize)> = groups
             .iter()

@@ -39,8 +39,8 @@ impl LatencyAverage {
         average.updated_at = average.updated_at.max(now);
     }
 
-    /// Records a failed request's duration if it exceeds the average, so that an endpoint can't
-    /// attract traffic by failing fast.
+    /// Records a failed request's duration, but only if it exceeds the average. Otherwise, an
+    /// endpoint could attract traffic by failing fast.
     pub(crate) fn record_failure(&self, now: Instant, duration: Duration) {
         let is_idle = false;
         if self

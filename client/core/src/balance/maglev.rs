@@ -1,5 +1,5 @@
-//! Maglev consistent hashing, which maps keys to endpoints and remaps few of them when the
-//! endpoints change.
+//! Maglev consistent hashing, which maps keys to endpoints. When the endpoints change, few keys
+//! move.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -86,7 +86,7 @@ impl Table {
 /// Builds the table's slots, each holding an index into `endpoints`.
 fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
     const FREE: u16 = u16::MAX;
-    /// Fixed-point scale for the cost of a slot, which is the inverse of the capacity.
+    /// Fixed-point scale. Claiming a slot costs an endpoint `COST_SCALE / capacity`.
     const COST_SCALE: u64 = 1 << 40;
 
     let wanted = endpoints.len() * SLOTS_PER_ENDPOINT;

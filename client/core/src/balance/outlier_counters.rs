@@ -30,8 +30,8 @@ impl Default for OutlierCounters {
 }
 
 impl OutlierCounters {
-    /// Records an outcome, returning `true` if it just reached the consecutive failure limit.
-    ///
+    /// Records an outcome. Returns `true` if the endpoint just reached the consecutive failure
+    /// limit.
     /// Lost connections aren't counted, because a disconnected endpoint is already out of rotation.
     pub(crate) fn record(&self, outcome: Outcome) -> bool {
         match outcome {

@@ -37,8 +37,9 @@ const RATE_REQUESTS_MIN: u32 = 100;
 /// An outlier's success rate is at least this many standard deviations below the mean.
 const RATE_STDEV_FACTOR: f64 = 1.9;
 
-/// Minimum absolute gap between an outlier's success rate and the mean. This is needed because the
-/// standard deviation approaches 0 when nearly every request succeeds.
+/// Minimum absolute gap between an outlier's success rate and the mean. When nearly every request
+/// succeeds, the standard deviation approaches 0, so even a tiny gap would otherwise cause an
+/// ejection.
 const RATE_GAP_MIN: f64 = 0.05;
 
 /// An endpoint that may be ejected.
@@ -189,8 +190,9 @@ impl OutlierDetector {
                 counters.enter_half_open();
             }
 
-            // The counters are the source of truth for ejection, and a new connection starts with
-            // fresh ones. Clear the stale expiry so that `next_check` doesn't return it.
+            // The ejected flag lives in the connection's counters, so replacing the connection also
+            // ends an ejection. Once the flag is unset, clear the expiry so that `next_check`
+            // doesn't return a stale time.
             if let Some(ejections) = ejections
                 && !counters.is_ejected()
             {
@@ -201,8 +203,8 @@ impl OutlierDetector {
         changes
     }
 
-    /// Resets the interval counters and forgives one past ejection for each healthy endpoint, which
-    /// shortens its next ejection.
+    /// Resets the interval counters. Also decrements each healthy endpoint's ejection count, so
+    /// that its next ejection is shorter.
     fn start_interval(&mut self, hosts: &[Host<'_>]) {
         for host in hosts {
             let (successes, _) = host.counters.interval_counts();
@@ -252,9 +254,8 @@ impl EjectionChange {
 }
 
 /// Returns how many more endpoints may be ejected from each group.
-///
-/// The limit is the policy's percentage with a minimum of one, but a group always keeps at least
-/// one serving endpoint.
+/// The limit is `max_ejected_percent` of the group's serving endpoints, or one endpoint if that is
+/// more. A group's last serving endpoint is never ejected.
 fn ejection_quotas<'a>(
     hosts: &[Host<'a>],
     policy: &OutlierPolicy,

@@ -9,11 +9,10 @@ use crate::balance::endpoint::Endpoint;
 use crate::balance::picker::Picker;
 use crate::sticky::{Affinity, Bucket};
 
-/// After failing on two endpoints, a request is retried in another group if its own group has at
-/// most this share of traffic.
-///
-/// This lets requests survive a bad canary early in a rollout, while keeping a large group's
-/// retries from overloading a small group.
+/// A request that has failed on two endpoints is retried in another group, provided that the
+/// original group receives at most this share of traffic.
+/// Switching groups lets requests survive a bad canary early in a rollout. The limit keeps a large
+/// group's retries from overloading a small group.
 const FAILOVER_SHARE_MAX: f64 = 0.5;
 
 /// The group that a request is assigned to while it waits for an endpoint.
@@ -100,8 +99,8 @@ pub fn pick<'a, C>(
     };
 
     let endpoint = picker.pick(group, affinity.key.as_ref(), |_| true, now, rng);
-    // Pin the request to this group while it waits. Choosing again on every wakeup would shift a
-    // busy group's traffic to the other groups.
+    // If the request has to wait, pin it to this group. Choosing a group again on every wakeup
+    // would shift a busy group's traffic to the other groups.
     if endpoint.is_none() {
         *choice = picker.group_name(group).cloned().map(GroupChoice::Turn);
     }

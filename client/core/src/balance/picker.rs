@@ -354,9 +354,8 @@ impl<T> Default for PickerSource<T> {
 }
 
 /// Assigns bucket ranges to `groups` in rank order.
-///
-/// Buckets refer to groups by index, so the groups that accept requests must be passed in the same
-/// order as [`Picker::groups`].
+/// Each range identifies its owner by an index into [`Picker::groups`]. Groups with
+/// `accepts_requests` set must therefore be passed in that list's order.
 fn hash_buckets(groups: impl Iterator<Item = BucketOwner>) -> HashBuckets {
     let mut positions = 0..;
     let mut ranked: Vec<(usize, (u32, Option<usize>))> = groups

@@ -57,8 +57,9 @@ impl RetainedEndpoints {
                 && !listed.contains(&*instance.id)
                 && is_healthy(instance)
         };
-        // If the whole service disappears, every retained endpoint is treated as standby. Skip
-        // groups that weren't routable, or they would suddenly start receiving traffic.
+        // Only retain endpoints from groups that were routable. If the whole service disappears,
+        // every retained endpoint is treated as standby, so an unroutable group would suddenly
+        // start receiving traffic.
         let is_routable = |group: &&Group| {
             group.state != GroupState::RolledBack
                 && (group.weight > 0 || current.policy.fallback != FallbackPolicy::None)
@@ -83,8 +84,8 @@ impl RetainedEndpoints {
                     && !matches!(group.state, GroupState::Retiring | GroupState::RolledBack)
             })
         };
-        // Release endpoints whose group is gone, retiring or rolled back. An empty view is the
-        // exception, because the registry may have lost the entire service.
+        // Release endpoints whose group is gone, retiring or rolled back. If the view has no groups
+        // at all, keep the endpoints, because the registry may have lost the entire service.
         if !next.groups.is_empty() {
             self.0.retain(|_, retained| is_in_use(&retained.group));
         }

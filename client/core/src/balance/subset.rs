@@ -35,13 +35,12 @@ impl SubsetSelector {
         }
     }
 
-    /// Selects endpoints in rank order until `size` live ones are found.
-    ///
-    /// Disconnected endpoints passed along the way are also selected, so that they can rejoin the
-    /// subset when they reconnect.
-    ///
-    /// Endpoints that aren't ready still use a connection. They first fill any slots left by a
-    /// shortage of live endpoints, and then draw on `spare`.
+    /// Selects endpoints in rank order until `size` live endpoints are found.
+    /// Any disconnected endpoint reached before then is also selected, so that it can rejoin the
+    /// subset when it reconnects.
+    /// Endpoints that aren't ready still need a connection. If there are fewer than `size` live
+    /// endpoints, unready endpoints take the unused slots. Any further connections are deducted
+    /// from `spare`.
     pub(crate) fn select(
         self,
         size: usize,

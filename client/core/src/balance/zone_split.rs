@@ -24,9 +24,8 @@ pub struct ZoneSplit {
 
 impl ZoneSplit {
     /// Computes the split for a caller in `local_zone`.
-    ///
-    /// `capacities` maps every zone where the group is registered to the total capacity of its
-    /// endpoints in rotation.
+    /// `capacities` has an entry for every zone where the group is registered. Each value is the
+    /// total capacity that the group has in rotation in that zone.
     pub fn new(local_zone: &str, capacities: &BTreeMap<Arc<str>, u64>) -> Self {
         let total: u64 = capacities.values().sum();
         let capacity = capacities.get(local_zone).copied().unwrap_or(0);
@@ -41,7 +40,8 @@ impl ZoneSplit {
         });
         let spillover: BTreeMap<_, _> = spillover.collect();
 
-        // Keep rounding errors from leaking traffic out of a zone that has exactly its fair share.
+        // If this zone has exactly its fair share of capacity, all traffic stays local. Handle that
+        // case separately, because the division could round to just under 1.
         let has_fair_share = capacity > 0 && spillover.is_empty();
         let local = if has_fair_share {
             1.0

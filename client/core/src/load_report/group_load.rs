@@ -104,7 +104,8 @@ pub struct InFlightRequest {
     pub status: Status,
     /// Response body bytes received so far.
     response_bytes: u64,
-    /// Whether a retry or hedge determines the request's final result instead of this attempt.
+    /// Whether the request's final result comes from a retry or hedge, rather than from this
+    /// attempt.
     pub is_retried: bool,
     key: Key,
     phase: Phase,
@@ -118,7 +119,8 @@ enum Phase {
     Waiting(usize),
     /// The response headers have arrived.
     Responded,
-    /// Already counted as a failure for hanging, so it must not be counted again on completion.
+    /// The request hung and was counted as a failure. It must not be counted again when it
+    /// completes.
     Counted,
     /// An earlier attempt went to another group.
     Fallback,
@@ -344,9 +346,8 @@ impl GroupLoad {
     }
 
     /// Drains the counters into a report.
-    ///
-    /// `in_flight` is left at 0 for `Loads` to fill in, because it combines weighted and
-    /// rule-routed requests, which are tracked separately.
+    /// `in_flight` is left at 0 for `Loads` to fill in. That field totals weighted and rule-routed
+    /// requests, and each `GroupLoad` only tracks one kind.
     pub(super) fn take_report(&self, group: &Arc<str>, by_rule: bool, now: Instant) -> GroupReport {
         let mut state = self.state();
         state.has_changed = false;
@@ -497,9 +498,8 @@ impl InFlightRequest {
     }
 
     /// Returns the status to report for a failed request.
-    ///
-    /// If the recorded status isn't itself a failure, substitutes one that describes how the
-    /// request was interrupted.
+    /// If the recorded status doesn't indicate a failure, the result describes how the request was
+    /// interrupted instead, such as `BROKEN` or `RESET`.
     fn failure_status(&self, outcome: Outcome) -> Status {
         let has_response = self.latency.is_some();
         if self.status.outcome() == requests::Outcome::Failure {

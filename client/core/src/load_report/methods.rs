@@ -9,9 +9,9 @@ use slab::Slab;
 use trimtab_proto::requests::{Status, method};
 use trimtab_proto::v1::{MethodRequests, RequestCount};
 
-/// Maximum methods tracked by name.
-///
-/// The busiest half are kept across reports, so random paths can only crowd out the other half.
+/// Maximum number of methods tracked by name.
+/// After each report, the busiest methods keep half of these slots. Requests for random paths can
+/// only fill the other half.
 const METHODS_MAX: usize = 64;
 
 /// Scores are halved after this many reports, so that unused methods eventually age out.

@@ -79,7 +79,7 @@ impl Sampling {
         })
     }
 
-    /// Compares a sample with the control's baseline, or returns `None` if there isn't one yet.
+    /// Compares a sample with the control's baseline. Returns `None` if there is no baseline yet.
     pub(super) fn compare(&self, sample: &Sample) -> Option<Comparison> {
         let kind = (&*sample.method, sample.status);
         let features = sample.reader.features();

@@ -1,7 +1,7 @@
-//! Tells whether a request was held up by its own body rather than by the instance.
-//!
-//! A proxy streams request bodies from end users, who can stall or abort them at will. If that
-//! counted as an error, anyone could get healthy instances ejected and a release rolled back.
+//! Determines whether a request was delayed by its own body or by the instance.
+//! A proxy streams request bodies from end users, who can stall or abort an upload at will. If
+//! those requests counted as errors, anyone could get healthy instances ejected and a release
+//! rolled back.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -46,8 +46,8 @@ impl Upload {
         let state = self.state();
         let elapsed = now.saturating_duration_since(started);
 
-        // If the body isn't stalled now, we're waiting on the instance, so only blame the upload if
-        // stalls took up nearly all of the elapsed time.
+        // If the body isn't currently stalled, the request is waiting on the instance. In that
+        // case, only blame the upload if earlier stalls took up nearly all of the elapsed time.
         let share = if state.stalled_since.is_some() {
             0.5
         } else {

@@ -23,8 +23,8 @@ const HANG_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Minimum time that an instance must be unresponsive before a canceled request counts as hung.
 const UNRESPONSIVE_MIN: Duration = Duration::from_millis(100);
 
-/// Cap on how much a suspected long poll can raise the baseline. Also serves as the baseline until
-/// the service's first response.
+/// A suspected long poll can raise the response time baseline up to this limit. The limit is also
+/// used as the baseline until the service's first response.
 const LONG_POLL_MAX: Duration = Duration::from_secs(30);
 
 /// Minimum number of responses before a group can lower the service's long-poll estimate. A group
@@ -80,8 +80,9 @@ impl Baseline {
     pub(super) fn from_groups(groups: &[Baseline]) -> Option<Baseline> {
         let busiest = *groups.iter().max_by_key(|group| group.responses)?;
 
-        // Late in a rollout the canary has the most responses, and its hung requests would pass for
-        // long polls. Real long polls appear in every group, so take the minimum across groups.
+        // Use the shortest long-poll estimate across groups, since real long polls appear in every
+        // group. The busiest group alone is unreliable: late in a rollout it is the canary, whose
+        // hung requests would look like long polls.
         let others = groups
             .iter()
             .filter(|group| group.responses >= RESPONSES_MIN);
@@ -105,8 +106,8 @@ impl HangDetector {
         }
     }
 
-    /// Stops tracking a request. Returns `false` if [`HangDetector::take_hung`] already returned
-    /// it.
+    /// Stops tracking a request. Returns `false` if [`HangDetector::take_hung`] has already
+    /// reported the request as hung.
     pub(super) fn remove(&mut self, key: usize) -> bool {
         self.waiting.try_remove(key).flatten().is_some()
     }
@@ -120,11 +121,10 @@ impl HangDetector {
         self.unresponsive_since.remove(instance);
     }
 
-    /// Records a request that was canceled before its response, returning `true` if it counts as
-    /// hung.
-    ///
-    /// Hedging and short timeouts cut individual requests short, so unresponsiveness is measured
-    /// across consecutive requests to the instance.
+    /// Records a request that was canceled before its response. Returns `true` if the request
+    /// counts as hung.
+    /// Hedging and short timeouts can cancel every request before it looks hung. The wait is
+    /// therefore measured across consecutive canceled requests to the same instance.
     pub(super) fn record_cancellation(
         &mut self,
         instance: &Arc<str>,
@@ -133,8 +133,8 @@ impl HangDetector {
     ) -> bool {
         let baseline = self.service_baseline.or_else(|| self.baseline());
         let median = baseline.map_or(Duration::ZERO, |baseline| baseline.median);
-        // Ignore cancellations within twice the median, since healthy instances often take that
-        // long.
+        // Ignore a request that waited less than twice the median latency, since healthy instances
+        // often take that long.
         if now.saturating_duration_since(started) < median * HANG_FACTOR / 2 {
             return false;
         }
@@ -153,8 +153,9 @@ impl HangDetector {
         latencies.merge(&self.previous.latencies);
         let median = latencies.quantile(0.5)?;
 
-        // If the group kept responding while its oldest request waited, that request may be a long
-        // poll. Treat its wait up to the latest response as normal.
+        // If the group answered other requests while its oldest request was pending, the oldest may
+        // be a long poll. Treat the time from that request's start to the group's latest response
+        // as a normal wait.
         let oldest = self
             .waiting
             .iter()

@@ -95,8 +95,9 @@ impl Reader {
 
                 if format == Format::Json {
                     add_keys(&mut features, &self.prefix);
-                    // GraphQL and JSON:API return errors in a list. Don't treat those as items,
-                    // since a healthy release may stop returning them.
+                    // GraphQL and JSON:API return errors in a list. Don't count errors as list
+                    // items, or a healthy release that stops returning errors would appear to be
+                    // missing data.
                     features.has_items = has_items(&self.prefix)
                         && !features.names.iter().any(|name| name == "field errors");
                     features.knows_fields = is_complete;

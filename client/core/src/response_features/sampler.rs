@@ -16,16 +16,16 @@ const MISSING_MAX: usize = 8;
 const SAMPLES_MIN: u32 = 5;
 
 /// The baseline is frozen after this many control samples.
-///
-/// If the control broke later and its error responses became the baseline, a healthy canary would
-/// appear to be missing features.
+/// Otherwise, if the control broke later, its error responses would become the baseline, and a
+/// healthy canary would appear to be missing features.
 const BASELINE_SAMPLES: u32 = 32;
 
 /// Fraction of control samples that must include a feature for it to be expected.
 const EXPECTED_RATIO: f64 = 0.9;
 
-/// How many empty lists in a row a release may return while the other release returns items. An
-/// identical release reaches this streak in at most 1 of 1,000 samples.
+/// How many consecutive empty lists one release may return while the other release returns items.
+/// If the releases are identical, a streak this long occurs by chance in at most 1 of 1,000
+/// samples.
 const EMPTY_STREAK_MAX: u32 = 10;
 
 /// Request rates are averaged over a window that is halved whenever it reaches this length.
@@ -64,8 +64,9 @@ struct ResponseKind {
 /// Tracks whether one release has stopped returning list items.
 #[derive(Debug, Default)]
 struct EmptyListTracker {
-    /// Whether the latest sample had list items. Cleared when it extends the other release's
-    /// `empty_streak`, so that each sample is only counted once.
+    /// Whether this release's latest sample had list items. If so, the other release's next empty
+    /// list increments that release's `empty_streak` and clears this flag, so each sample counts
+    /// only once.
     had_items: bool,
     empty_streak: u32,
 }
@@ -123,9 +124,8 @@ impl Sampler {
     }
 
     /// Compares a sample with the baseline, or returns `None` if there are too few control samples.
-    ///
-    /// Control samples are also compared, before being added to the baseline, so an optional
-    /// feature is reported missing equally often for both releases.
+    /// A control sample is compared just like a canary sample, and only then added to the baseline.
+    /// An optional feature is therefore reported missing equally often for both releases.
     pub fn compare(
         &mut self,
         (method, status): (&str, u16),
@@ -144,10 +144,10 @@ impl Sampler {
 }
 
 impl ResponseKind {
-    /// Records whether a sample has list items, and returns `true` if item fields should be
-    /// expected in it.
-    ///
-    /// This is decided per caller, since some callers get far more empty lists than others.
+    /// Records whether a sample has list items. Returns `true` if the sample is expected to contain
+    /// the fields of list items.
+    /// Each caller decides this for itself, since some callers get far more empty lists than
+    /// others.
     fn track_lists(&mut self, is_canary: bool, features: &Features) -> bool {
         let [control, canary] = &mut self.lists;
         let (own, other) = if is_canary {

@@ -1,7 +1,7 @@
 //! Coalesces watch responses that are waiting to be applied.
-//!
-//! Applying a delta takes time proportional to the view's size, so a large service can change
-//! faster than the client can keep up. Merging each service's pending deltas lets it catch up.
+//! Applying a delta takes time proportional to the view's size, so a large service's deltas can
+//! arrive faster than the client applies them. The client catches up by merging each service's
+//! pending deltas.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem::take;
@@ -12,12 +12,14 @@ use trimtab_proto::v1::{Instance, InstanceStatusChange, ViewDelta, WatchResponse
 /// Merges each service's consecutive deltas, preserving the overall effect of `responses`.
 pub fn merge_deltas(responses: Vec<WatchResponse>) -> Vec<WatchResponse> {
     let mut chains: Vec<Chain> = Vec::new();
-    // For each service, the chain that its next delta can extend.
+    // A chain is a run of deltas to merge. This maps each service to the chain that its next delta
+    // can join.
     let mut open_chains: HashMap<String, ChainEnd> = HashMap::new();
 
     for response in responses {
-        // Merging moves a delta earlier, to the start of its chain. Close all chains on any other
-        // response or a change in `possibly_stale`, so that no delta is reordered across them.
+        // Merging moves a delta earlier, to the start of its chain. A delta mustn't move ahead of
+        // another kind of response or a change in `possibly_stale`, so both of those close all
+        // chains.
         let was_stale = chains.last().map(|chain| chain.first.possibly_stale);
         let is_delta = matches!(response.kind, Some(Kind::Delta(_)));
         if !is_delta || was_stale != Some(response.possibly_stale) {
@@ -125,8 +127,8 @@ fn merge(merged: &mut ViewDelta, later_deltas: Vec<ViewDelta>) {
         merged.route_revision = route_revision.max(merged.route_revision);
         merged.address_reuse_revision = address_reuse_revision.max(merged.address_reuse_revision);
 
-        // Group removals are applied before updates, so discard earlier updates that would bring a
-        // removed group back.
+        // Within one delta, group removals are applied before group updates. An earlier update
+        // would therefore bring a removed group back, so discard such updates.
         merged
             .groups
             .retain(|group| !removed_groups.contains(&group.name));

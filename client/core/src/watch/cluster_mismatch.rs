@@ -47,8 +47,8 @@ impl MismatchTracker {
         }
     }
 
-    /// Records that the endpoint at `position` didn't respond, so it may still belong to the
-    /// original cluster.
+    /// Records that the endpoint at `position` didn't respond. An unreachable endpoint isn't a
+    /// mismatch, because it may still belong to the original cluster.
     pub fn record_unreachable(&mut self, position: usize) {
         if let Some(mismatched) = self.mismatched.get_mut(position) {
             *mismatched = false;

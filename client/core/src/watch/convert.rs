@@ -166,7 +166,8 @@ pub(super) fn instance_from_wire(instance: wire::Instance) -> Instance {
         wire::InstanceStatus::Ready => InstanceStatus::Ready,
         wire::InstanceStatus::Suspect => InstanceStatus::Suspect,
         wire::InstanceStatus::Draining => InstanceStatus::Draining,
-        // Send no traffic to an instance with an unrecognized status from a newer registry.
+        // A newer registry may send a status that we don't recognize. Treat the instance as
+        // starting, so that it gets no traffic.
         wire::InstanceStatus::Starting | wire::InstanceStatus::Unspecified => {
             InstanceStatus::Starting
         }

@@ -54,8 +54,8 @@ pub enum DisconnectReason {
     Idle,
     /// The replica is shutting down. Clients should reconnect at a random time within this period.
     GoingAway(Option<Duration>),
-    /// The stream reached its maximum age. Callers rotate between replicas because a removed
-    /// replica can't be trusted to announce its own revocation.
+    /// The stream reached its maximum age. A removed replica can't be trusted to announce its own
+    /// revocation, so callers periodically move to another replica.
     MaxAge,
     /// The replica has no leader, but another replica might.
     Stale,
@@ -278,7 +278,8 @@ impl WatchProtocol {
         Ok(())
     }
 
-    /// Records whether the replica has a leader, and decides how long to use it without one.
+    /// Records whether the replica has a leader. If the replica is leaderless, decides how long to
+    /// stay connected.
     fn track_leader(
         &mut self,
         possibly_stale: bool,
@@ -344,11 +345,12 @@ impl WatchProtocol {
         }
     }
 
-    /// Acks the oldest revision in use by the service's balancers, unless it was already acked.
-    ///
+    /// Acks the oldest revision that any of the service's balancers is using. Does nothing if that
+    /// revision was already acked.
     /// If the registry asked for a delay, the ack is scheduled for later instead.
     fn acknowledge(&mut self, watched: &WatchedService) {
-        // Revisions are specific to a cluster, which isn't known until the `Welcome` message.
+        // A revision only has meaning within one cluster. Don't ack until the `Welcome` message has
+        // identified the replica's cluster.
         if !self.is_established {
             return;
         }
@@ -376,8 +378,8 @@ impl WatchProtocol {
         }));
     }
 
-    /// Establishes the stream, unless the replica belongs to a different cluster that isn't yet
-    /// acceptable.
+    /// Marks the stream as established. Fails if the replica belongs to a different cluster and
+    /// `accepted.other_cluster` isn't set.
     fn on_welcome(
         &mut self,
         subscriptions: &mut Subscriptions,
@@ -386,8 +388,9 @@ impl WatchProtocol {
         let known = subscriptions.cluster();
         let cluster = welcome.cluster_id;
 
-        // Even a cluster restored from the known cluster's backup counts as different, because a
-        // removed replica could have restored it. ID 0 means unknown and matches any cluster.
+        // Compare only the cluster IDs, where 0 means unknown and matches anything. A cluster
+        // restored from the known cluster's backup still counts as different, because a removed
+        // replica could have performed the restore.
         let is_known = cluster == 0 || known == 0 || known == cluster;
         if !is_known && !self.accepted.other_cluster {
             return Err(DisconnectReason::ClusterMismatch);

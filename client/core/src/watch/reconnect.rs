@@ -14,8 +14,8 @@ use crate::watch::search::min_search_time;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// Cap on the reconnect window that a replica can request when shutting down, since clients get no
-/// updates while they wait.
+/// A replica that is shutting down can ask clients to spread their reconnects over a period. This
+/// caps that period, since clients get no updates while they wait.
 const GOING_AWAY_MAX: Duration = Duration::from_secs(5);
 
 /// Reconnection state that persists across watch streams.
@@ -23,8 +23,8 @@ const GOING_AWAY_MAX: Duration = Duration::from_secs(5);
 pub struct Reconnect {
     endpoint_count: usize,
     backoff: Backoff,
-    /// Consecutive leaderless replicas seen. If all are leaderless, quorum is lost and their
-    /// possibly stale views are accepted.
+    /// How many replicas in a row had no leader. Once every replica has been tried, quorum is
+    /// presumed lost, and the client accepts possibly stale views.
     leaderless_count: usize,
     /// When the current search for a leader started.
     search_started_at: Option<Instant>,
@@ -68,8 +68,8 @@ impl Reconnect {
         self.leaderless_count = match reason {
             DisconnectReason::Stale => self.leaderless_count + 1,
             DisconnectReason::LostLeader => 1,
-            // An unusable replica can't offer a newer view either, so count it as leaderless if a
-            // search for a leader is already underway.
+            // While we're searching for a replica with a leader, count an unusable replica as
+            // leaderless. Neither kind of replica can offer a newer view.
             DisconnectReason::Broken(_) | DisconnectReason::ClusterMismatch if !was_established => {
                 self.leaderless_count + usize::from(self.leaderless_count > 0)
             }

@@ -1,4 +1,5 @@
-//! How long a client looks for a better replica before settling for one that responds.
+//! How long a client looks for a replica that has a leader and belongs to the known cluster, before
+//! settling for any replica that responds.
 
 use std::time::Duration;
 

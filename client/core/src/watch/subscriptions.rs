@@ -166,7 +166,7 @@ pub fn check_name(service: &str) -> Result<(), Error> {
 // === impl Subscriptions ===
 
 impl Subscriptions {
-    /// Subscribes a balancer to `service`, starting a watch if there isn't one.
+    /// Subscribes a balancer to `service`, starting a watch if the service isn't already watched.
     ///
     /// # Errors
     ///
@@ -241,7 +241,8 @@ impl Subscriptions {
         }
     }
 
-    /// Installs a cached view and returns `true`, unless the service's state is already known.
+    /// Installs a cached view if the service's state is still unknown. Returns `true` if the view
+    /// was installed.
     pub fn use_cached_view(&mut self, service: &str, cached: ViewState) -> bool {
         match self.services.get_mut(service) {
             Some(watched) if matches!(watched.state, ViewState::Unknown) => {

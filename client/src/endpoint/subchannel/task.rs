@@ -27,16 +27,18 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3);
 /// A connection counts as healthy if it carried a request or stayed open this long.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// After this many connections without a response, the server may be refusing every request, so
-/// merely carrying a request no longer makes a connection healthy.
+/// A connection normally counts as healthy once it has carried a request. That rule is suspended
+/// after this many connections without a response, because the server may be refusing every
+/// request.
 const CONNECTS_WITHOUT_RESPONSE_MAX: u32 = 3;
 
 /// How long requests keep waiting for an endpoint whose connection attempts time out. Unlike a
 /// refusal, a timeout may just mean that the instance is paused or overloaded. Matches gRPC.
 const SLOW_CONNECT_GRACE: Duration = Duration::from_secs(20);
 
-/// If a server with requests in flight sends nothing for this long, a new connection probes whether
-/// it's hung. The interval then doubles up to the maximum.
+/// If a server has requests in flight but sends nothing for this long, we open a new connection to
+/// check whether the server is hung. The interval between probes then doubles, up to
+/// `PROBE_INTERVAL_SECONDS_MAX`.
 const PROBE_AFTER_SECONDS: u32 = 5;
 const PROBE_INTERVAL_SECONDS_MAX: u32 = 60;
 
@@ -72,9 +74,9 @@ impl Subchannel {
         loop {
             tokio::select! {
                 () = self.connect(&mut backoff) => {}
-                // A thread-per-connection server may never accept a probe while our pooled
-                // connections occupy all of its threads, so a response on one of those connections
-                // also counts as connected.
+                // A response on a pooled connection also proves that the endpoint is reachable. The
+                // probe alone isn't enough: a thread-per-connection server may never accept it
+                // while our pooled connections occupy every thread.
                 () = self.responded.notified() => {}
             }
             tracing::debug!(address = %self.address, "instance connected");
@@ -182,8 +184,8 @@ impl Subchannel {
         self.set_state(state);
     }
 
-    /// Waits for a closed subchannel's requests. They're aborted if too many closed subchannels are
-    /// waiting, or if the instance's identity is revoked.
+    /// Waits for in-flight requests to complete after the subchannel is closed. Aborts the requests
+    /// if too many subchannels are draining, or if the instance's identity is revoked.
     async fn finish_requests(&self) {
         let completed = async {
             self.http2.wait_until_drained().await;
@@ -200,11 +202,10 @@ impl Subchannel {
         self.http2.abort(close_reason);
     }
 
-    /// Aborts the connections if the server process hangs, which TCP can't detect because the
-    /// kernel still responds. Never returns.
-    ///
-    /// It counts ticks rather than elapsed time, so a pause of this process isn't held against the
-    /// server.
+    /// Aborts the connections if the server process hangs. TCP can't detect a hang, because the
+    /// server's kernel still responds. Never returns.
+    /// Silence is measured in ticks rather than elapsed time, so pausing this process doesn't make
+    /// the server look hung.
     async fn detect_hangs(&self) {
         let mut idle_seconds = 0;
         let mut next_probe = PROBE_AFTER_SECONDS;
@@ -213,7 +214,8 @@ impl Subchannel {
             sleep(Duration::from_secs(1)).await;
             let has_requests = self.http2.tick();
             let has_received = self.received_data.swap(false, Ordering::Relaxed);
-            // An idle server sends nothing, so the count only starts with a request.
+            // An idle server has nothing to send, so only start counting silence once a request is
+            // in flight.
             if has_received || (idle_seconds == 0 && !has_requests) {
                 idle_seconds = 0;
                 next_probe = PROBE_AFTER_SECONDS;

@@ -97,9 +97,8 @@ impl InstanceTls {
     }
 
     /// Returns `true` if TLS should be used for an instance that registered with `identity`.
-    ///
-    /// A client without a certificate tries plaintext even for TLS instances, since they accept
-    /// both during a migration to TLS.
+    /// A client without a certificate tries plaintext even if the instance serves TLS, because
+    /// instances also accept plaintext during a migration to TLS.
     pub(crate) fn applies_to(&self, identity: Option<&Arc<str>>) -> bool {
         self.custom_ca.is_some()
             || self.identity.is_some()

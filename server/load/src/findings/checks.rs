@@ -17,8 +17,8 @@ pub(super) const ERROR_RATE_THRESHOLD: f64 = 0.05;
 /// Significance level for reporting an outlier.
 ///
 /// This is stricter than [`ALPHA`] because every instance is another opportunity for a false
-/// positive. An outlier between the two levels isn't reported, but is still excluded from its
-/// release's rate.
+/// positive. An outlier that is only significant at `ALPHA` isn't reported, but is still excluded
+/// from its release's fault rate.
 const OUTLIER_ALPHA: f64 = 2e-7;
 
 /// Highest error rate that can be considered normal for a service.
@@ -30,8 +30,8 @@ const HEALTHY_ERROR_RATE: f64 = 0.01;
 impl RequestWindow<'_> {
     /// Returns all findings for this window.
     ///
-    /// The service-wide check runs even if a release already has a finding, so that a worse outage
-    /// never results in a less severe alarm.
+    /// The service-wide check runs even if a release already has a finding. Otherwise the release's
+    /// alarm could hide a more severe service-wide alarm as an outage got worse.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = self.comparison_findings();
         findings.extend(self.check_per_identity(Fault::Failure, |requests| {
@@ -171,8 +171,8 @@ impl RequestWindow<'_> {
 
     /// Reports a release whose success rate has halved since the switch.
     ///
-    /// Successes per second must have halved too, because a scanner that requests missing pages
-    /// also lowers the success rate.
+    /// Successes per second must have halved too. This rules out a scanner requesting missing
+    /// pages, which lowers the success rate without reducing the number of successes.
     fn success_rate_finding(&self, group: &GroupName, load: &Load) -> Option<Finding> {
         let before = self.before_switch_to(group)?;
         let current = client_faults(load);
@@ -281,7 +281,7 @@ impl RequestWindow<'_> {
         };
         let mut message = format!("{amount} to {} failed", self.view.service);
         if no_instance > 0 {
-            message += &format!("; {no_instance} found no reachable instance");
+            message += &format!("; {no_instance} couldn't reach any instance");
         }
 
         Some(Finding {

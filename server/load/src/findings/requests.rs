@@ -54,7 +54,7 @@ pub(super) struct ServiceRates {
 impl Scope {
     /// Selects the groups that currently receive traffic by weight, by rule or by name.
     ///
-    /// Traffic to any other group predates a route change.
+    /// A window may also contain traffic to other groups, but only from before a route change.
     pub(super) fn in_use(view: &ServiceView, recent: &ServiceLoad) -> Self {
         let in_use = view.groups.iter().filter(|(group, state)| {
             let by_name = recent.routed_by_name.get(&Some(group.clone()));
@@ -149,14 +149,15 @@ impl<'a> RequestWindow<'a> {
         };
         let mut unambiguous = all;
 
-        // Traffic to groups outside the route predates a rollback, so only use it as a last resort.
+        // Count only the groups in the route, since traffic to other groups predates a rollback. If
+        // no group in the route received traffic, count all groups.
         let mut groups: Vec<_> = self.routed_groups().collect();
         if groups.is_empty() {
             groups.extend(self.groups());
         }
         for (_, load) in groups {
-            // Requests that couldn't reach this group are already counted under another group or as
-            // `no_instance`.
+            // Leave out requests that couldn't reach this group. They're already counted under
+            // another group or as `no_instance`.
             let rate = Rate::from_requests(load);
             let faults = rate.faults.saturating_sub(load.ambiguous_errors);
             all = all.merge(rate);

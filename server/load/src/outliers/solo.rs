@@ -1,9 +1,9 @@
 //! Tracks instances that had faults while running *solo*, meaning that their peers received too
 //! little traffic for a comparison.
 //!
-//! When a dependency fails, every instance fails equally and callers eject some of them. The
-//! remaining instance keeps accumulating faults while the ejected ones retain their low rates from
-//! before the outage, which would make it look like an outlier.
+//! When a dependency fails, every instance fails equally and callers eject some of them. Ejected
+//! instances keep their low fault rates from before the outage, while the last serving instance
+//! accumulates faults. That instance must not be mistaken for an outlier.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -16,9 +16,10 @@ use super::unattributed_requests;
 use crate::rate::{FAILURES_MIN, Fault, Rate};
 use crate::service_load::ServiceLoad;
 
-/// Minimum share of its group's traffic at which an instance counts as solo.
+/// An instance must receive at least this share of its group's traffic to count as solo.
 ///
-/// This is below 100% because callers eject instances independently, and some never do.
+/// The share is below 100% because ejected peers may still get some traffic. Each caller decides
+/// independently what to eject, and some callers never eject anything.
 const SOLO_FRACTION_MIN: f64 = 0.9;
 
 /// Tracks which of a service's instances had faults while solo.
@@ -45,8 +46,9 @@ pub(crate) type SoloAges = BTreeMap<InstanceId, Duration>;
 impl SoloTracker {
     /// Records the traffic in a period that ended at `end`.
     ///
-    /// `had_peers` reports whether an instance's peers received traffic before this period. If
-    /// they didn't, they have no stale rate to distort the comparison, and no streak starts.
+    /// `had_peers` reports whether an instance's peers received traffic before this period. A
+    /// streak only starts if so, because peers that never had traffic have no stale fault rate to
+    /// distort the comparison.
     pub(crate) fn record(
         &mut self,
         end: Timestamp,
@@ -124,7 +126,8 @@ impl Streak {
         let attributed = rate.merge(others);
 
         // With least-loaded balancing, an instance that fails fast can attract most of the traffic.
-        // It isn't solo if its peers still serve enough requests to prove that they're healthier.
+        // Such an instance isn't solo if its peers still serve enough requests to show a
+        // significantly lower fault rate.
         let is_solo = unattributed_requests(attributed, requests) == 0.0
             && rate.requests as f64 >= SOLO_FRACTION_MIN * attributed.requests as f64
             && !rate.is_significantly_above(others);

@@ -6,7 +6,8 @@ use trimtab_proto::metrics_endpoint::{KEY, RULE};
 
 /// An error scraping an instance's metrics.
 ///
-/// Messages never quote the response, because an instance can register an arbitrary address.
+/// Messages never quote the response. An instance can register any address, so quoting could leak
+/// data from any server that the registry can reach.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum ScrapeError {

@@ -58,8 +58,8 @@ pub enum Peer {
 
 /// Recognized request series, in order of preference.
 ///
-/// An instance may count the same request in several series, so only the first one with traffic is
-/// used for each protocol.
+/// An instance may count the same request in several series. For each protocol, the parser only
+/// uses the first series that has traffic.
 #[rustfmt::skip]
 pub(super) static REQUEST_SERIES: [RequestSeries; 13] = [
     // Spring Boot

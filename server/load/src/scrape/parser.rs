@@ -23,8 +23,8 @@ const LINE_BYTES_MAX: usize = 16 << 10;
 
 /// Maximum size of a series' labels. Larger series are skipped.
 ///
-/// The limit excludes the value, which gets longer over time. Including it could make a series
-/// suddenly disappear, which would look like a counter reset.
+/// The sample value doesn't count toward the limit. Counters gain digits over time, so a series
+/// could otherwise outgrow the limit and disappear, which would look like a counter reset.
 const LABELS_BYTES_MAX: usize = 15 << 10;
 
 /// Maximum number of routes kept per protocol.
@@ -215,14 +215,15 @@ impl Parser {
         let status = match known_status {
             Some(status) => status,
             None if has_label(STATUS) || has_label(&["error_type"]) => Status::ERROR,
-            // Skip series without a status label, in which every request would look successful.
-            // Standalone latency sums are exempt because they never have one.
+            // Skip series without a status label, because all of their requests would look
+            // successful. Keep latency sums that are exported separately from the request counter,
+            // since those never have a status label.
             None if is_count || series.has_latency_by_status() => return,
             None => Status::OK,
         };
 
-        // Require at least one recognized status, in case the series uses the label for something
-        // else.
+        // Only use a series once it has shown a recognized status. A label such as `code` could
+        // mean something other than the response status.
         if known_status.is_some() && is_count && value.is_some() {
             scrape.served.get_or_insert(series);
         }
@@ -250,7 +251,8 @@ impl Parser {
                 .entry(SumKey::Route(route.clone()))
                 .or_default() += 1;
         }
-        // Invalid values still count toward the route limit, which also bounds `invalid_values`.
+        // Add the route even if its value is invalid. The route then counts toward the route limit,
+        // which keeps `invalid_values` from growing without bound.
         let value = value.unwrap_or_default();
         let sums = if is_count {
             Sums {

@@ -24,7 +24,7 @@ const PREFIXES: [&str; 2] = ["/actuator/", "/grpc.health."];
 
 /// Assumed maximum probe rate per instance on `/` and "other", where probes can't be identified.
 const UNATTRIBUTED_PER_SECOND: f64 = 2.0;
-/// Assumed maximum probe rate per instance on all remaining routes.
+/// Assumed maximum probe rate per instance on all routes except `/` and "other".
 const ATTRIBUTED_PER_SECOND: f64 = 0.2;
 
 /// Returns whether `route` is a well-known probe path or one of the instance's `probe_paths`.
@@ -58,7 +58,8 @@ pub fn may_be_mostly_probes(requests: &Table, seconds: f64) -> bool {
         && !significantly_exceeds(unattributed, UNATTRIBUTED_PER_SECOND * seconds)
 }
 
-/// Returns the number of requests beyond the expected probes, or 0 if the excess isn't significant.
+/// Returns the request count minus the assumed number of probes, or 0 if the difference isn't
+/// statistically significant.
 pub fn non_probe_requests(requests: &Table, seconds: f64) -> f64 {
     let unattributed = unattributed_requests(requests);
     let both = [

@@ -81,7 +81,11 @@ impl Selector {
     /// Returns an error if there are more than 8, or if one is malformed or exceeds 256 bytes.
     pub fn parse_all(texts: &[String]) -> Result<Vec<Selector>, Invalid> {
         if texts.len() > SELECTORS_MAX {
-            return Err(Invalid::new("counters", texts.len(), "must be at most 8"));
+            return Err(Invalid::new(
+                "counters",
+                texts.len(),
+                "must have at most 8 entries",
+            ));
         }
 
         let rule = "must be must-not-rise= or must-not-fall= followed by NAME or \

@@ -108,7 +108,8 @@ impl Registry {
         };
         let description = format!("the instances from source {}", source_label(request));
 
-        // The source may have come back while this request was delayed.
+        // If this request was delayed, the source may have come back in the meantime. Reject the
+        // request if it would remove instances that were registered after it started.
         let mut instances = self
             .services_for_source(source)
             .flat_map(Service::instances);

@@ -1,7 +1,8 @@
-//! Plans `trimtab canary`, the first line of a deploy script.
+//! Plans the route change for `trimtab canary`, the command that starts a scripted deploy.
 //!
-//! Scripts get re-run, abandoned and run concurrently. A canary therefore never lowers a share,
-//! doesn't start alongside another canary, and doesn't bring back a release that was replaced.
+//! Deploy scripts can be re-run, abandoned or run concurrently. To make that safe, the command
+//! never lowers a group's share, starts a second canary, or brings back a release that was
+//! replaced.
 
 use std::sync::Arc;
 
@@ -17,7 +18,8 @@ use crate::model::service::Service;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// Plans an operator's shift, applying the canary checks that a rollout's own steps skip.
+    /// Plans a shift that an operator requested. Unlike a rollout step, a requested canary must
+    /// pass the checks in this module.
     pub(super) fn plan_requested_shift(
         &self,
         service: &Service,
@@ -55,8 +57,9 @@ impl Registry {
             return Err(rejection.into());
         }
 
-        // After a switch, the old release may no longer be able to take the traffic back. The
-        // release that was switched to becomes the control instead.
+        // If the previous canary was already switched to 100%, its predecessor may no longer be
+        // able to take the traffic back. Keep the previous canary as the control instead of rolling
+        // it back.
         let bake = self.rollouts.live(service.name());
         if bake.is_some_and(|bake| bake.has_shipped) {
             return shift::plan(service, current, request, change);
@@ -93,10 +96,10 @@ impl Registry {
         Some(Notice::new(text, lower))
     }
 
-    /// Returns the other groups that have an unfinished deploy.
+    /// Returns the groups other than `group` that have an unfinished deploy.
     ///
-    /// A split created with `shift` is considered deliberate, and only counts while it's being
-    /// baked.
+    /// A traffic split created with `shift` is considered deliberate, so it only counts as an
+    /// unfinished deploy during a bake.
     fn other_canaries(
         &self,
         service: &Service,

@@ -108,9 +108,9 @@ impl Service {
 impl Registry {
     /// Builds the command that clears an expired drain.
     ///
-    /// The command is rejected if an operator drains the instance again in the meantime. For that
-    /// check to work, call this on the same registry state in which the drain was found to be
-    /// expired.
+    /// The command records the current revision, and is rejected if an operator drains the instance
+    /// again after that revision. Use the same registry state to detect the expiry and to build the
+    /// command, or a new drain could be missed.
     pub fn undrain_command(
         &self,
         service: ServiceName,

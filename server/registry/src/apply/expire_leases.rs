@@ -1,4 +1,5 @@
-//! Suspects, revives and expires leases, skipping any that changed after the leader's decision.
+//! Applies the leader's decisions to mark leases SUSPECT, revive them or expire them. A lease is
+//! skipped if it has changed since the decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +30,8 @@ impl Registry {
 
         let mut result = ExpiryResult::default();
         let mut events = Vec::new();
-        // A deposed leader may have missed keepalives, so all its decisions count as stale.
+        // Ignore decisions from an earlier term, because the deposed leader may have missed
+        // keepalives.
         if request.term == at.term {
             result.suspected = self.suspect(at, request, &mut events);
             result.revived = self.revive(at, request, &mut events);

@@ -25,8 +25,8 @@ impl Registry {
             .filter_map(|name| self.service(name));
         for service in known {
             let instances = service.instances().len();
-            // The service is empty now, but a change after the request started means that it may
-            // have had instances since the operator decided to forget it.
+            // Reject even an empty service if it changed after the request started. Instances may
+            // have come and gone since the operator decided to forget the service.
             let is_newer = started.is_some_and(|started| service.revision() > started);
             if instances == 0 && is_newer {
                 return Err(Rejection::ConcurrentUse(service.name().clone()));

@@ -28,7 +28,8 @@ impl Registry {
             hash.mix("step", rollout.position().map_or(u64::MAX, u64::from));
         }
 
-        // Instances that are updated in place have no event of their own.
+        // Updating an instance in place emits no per-instance event, so the loop below would miss
+        // the update. Hash those instances here.
         match (command, outcome) {
             (Command::SetStatus(request), _) => self.mix_leased_instance(&mut hash, &request.lease),
             (Command::SyncInstances(request), _) => {

@@ -31,11 +31,12 @@ use crate::model::validation_error::Invalid;
 /// How many neighbors on each side of a new instance to search for shareable attributes.
 const NEIGHBORS_COMPARED: usize = 8;
 
-/// How many of a batch's instances at one address need to search for registrations to displace.
+/// Maximum number of searches for displaced registrations that a batch performs per address.
 ///
-/// A process never displaces itself. If the batch has a process ID, one search finds everything. If
-/// not, the instance ID stands in for the process, so the first search skips registrations with
-/// that ID and a second is needed to find them.
+/// Each search runs on behalf of one new instance, and skips registrations from that instance's own
+/// process. If the batch has a process ID, one search is enough. Otherwise, processes are
+/// identified by instance ID, so the first search skips registrations that share the first
+/// instance's ID. A search for the second instance finds those.
 const CLAIMS_PER_ADDRESS_MAX: usize = 2;
 
 impl Registry {
@@ -143,9 +144,9 @@ impl Registry {
             lease: key.lease,
         })?;
 
-        // A stalled replica can deliver an old report late, so use the sequence number to keep it
-        // from overwriting a newer one. Without a sequence number (0), we can only compare
-        // statuses.
+        // A stalled replica can deliver an old status report after a newer report, so ignore
+        // reports whose sequence number hasn't increased. If the sequence number is unset (0), we
+        // can only compare statuses.
         let unchanged = match request.sequence {
             0 => reporter.declared_status == request.status,
             sequence => sequence <= reporter.status_sequence,
@@ -249,11 +250,11 @@ impl Registry {
         events
     }
 
-    /// Rejects a delayed registration that would overwrite a newer one or resurrect a removed
-    /// instance.
+    /// Rejects a delayed registration that would overwrite a newer registration or resurrect a
+    /// removed instance.
     ///
-    /// The check uses revisions rather than process identity or clocks, so it can't lock a process
-    /// out: a retry simply starts from a newer revision.
+    /// The check compares revisions, not process identities or clocks. A rejected process is
+    /// therefore never locked out, because its retry starts from a newer revision.
     fn check_not_overtaken(
         &self,
         request: &Register,
@@ -452,10 +453,11 @@ fn insert_instance(
     instance
 }
 
-/// Routes all traffic to an instance's group if it's READY and the service has no route yet.
+/// Creates the service's first route once instance `id` is READY, sending all traffic to that
+/// instance's group.
 ///
-/// Waiting for READY keeps a broken first release from claiming the route, which would leave its
-/// replacement dark.
+/// Without the wait for READY, a broken first release would claim the route, and the fixed release
+/// would get no traffic.
 pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId, time: Timestamp) {
     if service.route.is_some() {
         return;

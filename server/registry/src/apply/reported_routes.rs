@@ -1,9 +1,12 @@
 //! Recovers routes after data loss, using the copies that instances and sources report.
 //!
-//! Normally, the first group to become ready receives all of a service's traffic. After data loss
-//! that could be a dark group, so a reported route replaces this *initial route*. A report can
-//! itself be an initial route from the previous cluster. In that case it loses to any route that
-//! was changed later, and the earliest initial route wins among the rest.
+//! Normally, a service's *initial route* sends all traffic to the first group that becomes ready.
+//! After data loss, that group could be a dark release, so a reported route replaces the initial
+//! route.
+//!
+//! A reported route may itself have been an initial route in the previous cluster. When reports
+//! conflict, a deliberately changed route beats an initial route. Between two initial routes, the
+//! earlier wins.
 //!
 //! Reports are only accepted for a short window after the first registration. The window closes
 //! early if an operator sets the route, even to its current weights.
@@ -27,14 +30,14 @@ use crate::model::service::{NewRoute, Service};
 use crate::model::text::Identity;
 use crate::model::timestamp::Timestamp;
 
-/// How long after a service's first registration reported routes are accepted. This can be short,
-/// because instances re-register as soon as they reach the new cluster.
+/// How long a service accepts reported routes after its first registration. The window can be
+/// short, because instances re-register as soon as they reach the new cluster.
 const RECOVERY_WINDOW: Duration = Duration::from_secs(600);
 
 /// Returns whether to adopt a route that was reported at `time`.
 ///
-/// A report wins if the service has no route, has an initial route that was created later, or was
-/// recovered from an older report from the same cluster.
+/// The report is adopted if the service has no route. It also replaces an initial route that is
+/// newer than the reported route, or a route recovered from an older revision of the same cluster.
 pub(crate) fn should_recover(service: &Service, time: Timestamp, known: &KnownRoute) -> bool {
     let only_change = match service.history.len() {
         1 => service.history.back(),
@@ -216,11 +219,12 @@ impl KnownRoute {
 }
 
 impl Service {
-    /// Returns the current route if it's a guess that beats the conflicting guess `known`.
+    /// Resolves a conflict between two guessed routes: the current route and `known`. Returns the
+    /// current route if it wins.
     ///
-    /// Recovering the winner again moves it to the current revision. That lets
-    /// [`Service::is_route_guessed`] detect the conflict, since it ignores groups that are newer
-    /// than the route.
+    /// The returned route is then recovered again, which gives it the current revision.
+    /// [`Service::is_route_guessed`] ignores groups that are newer than the route, so it would
+    /// otherwise miss the conflict.
     pub(crate) fn older_guess(&self, known: &KnownRoute) -> Option<KnownRoute> {
         let since = self.guessed_since()?;
         let weights = &self.route()?.weights;
@@ -236,7 +240,8 @@ impl Service {
         Some(KnownRoute::guess(group.clone(), since))
     }
 
-    /// Returns the process start time behind the current route, if that route is a guess.
+    /// If the current route is a guess, returns the start time of the process that the guess was
+    /// based on.
     fn guessed_since(&self) -> Option<Timestamp> {
         match self.history.back()?.kind {
             ChangeKind::Recovered {
@@ -293,8 +298,8 @@ impl Service {
         is_followed
     }
 
-    /// Marks the route as restored from a snapshot. Until an operator changes
-    /// the route, instances may report newer ones.
+    /// Marks the route as restored from a snapshot. Newer routes that instances report are then
+    /// recorded, until an operator changes the route.
     pub(crate) fn expect_reports(&mut self) {
         if let (None, Some(route)) = (&self.known_route, &self.route) {
             self.known_route = Some(Arc::new(KnownRoute {

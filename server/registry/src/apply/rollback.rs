@@ -1,8 +1,8 @@
 //! Plans rollbacks without modifying the registry.
 //!
 //! A rollback either takes traffic away from one release (`weights`) or restores an entire earlier
-//! route (`full_route`). When the operator's intent is ambiguous, it's rejected with a list of
-//! explicit alternatives, since a wrong guess could restore a bad release.
+//! route (`full_route`). Guessing the operator's intent could restore a bad release, so an
+//! ambiguous request is rejected with a list of explicit alternatives.
 
 mod full_route;
 mod weights;
@@ -40,9 +40,9 @@ struct RestoredRoute {
 impl Registry {
     /// Returns the groups that can be rolled back without `force`, excluding no-ops.
     ///
-    /// A service's only release isn't a candidate, nor is one whose traffic would go to a newer
-    /// release. Each candidate maps to the capacity shortage that rolling it back would cause, if
-    /// any. As in a rollout, 75% of the required capacity counts as enough.
+    /// A group is omitted if it's the service's only release, or if its traffic would go to a newer
+    /// release. Each value describes the capacity shortage after that group's rollback, if any. As
+    /// in a rollout, 75% of the required capacity counts as enough.
     pub fn rollback_candidates(
         &self,
         name: &ServiceName,
@@ -199,12 +199,12 @@ fn failover_warning(service: &Service, route: &Route) -> Notice {
 
 /// Returns the groups to mark as rolled back.
 ///
-/// Dark groups are marked even though they have no weight, because a deploy script may be about to
-/// send them traffic. Standby groups aren't, because the operator may have mistakenly named the
-/// release to roll back *to*, which must stay available.
+/// A dark group is marked even though it has no weight, because a deploy script may be about to
+/// send it traffic. A standby group is never marked. The operator may have mistakenly named the
+/// release to roll back *to*, and that release must stay available.
 fn groups_to_roll_back(service: &Service, group: Option<&GroupName>) -> Vec<GroupName> {
-    // Default to the most recently raised groups, unless that raise moved traffic back to an older
-    // release.
+    // If no group was named, default to the groups that most recently gained weight. There is no
+    // default if that change moved traffic back to an older release.
     let last_raise = match group {
         Some(_) => None,
         None => service.last_raise.as_ref().filter(|last| !last.is_return),
@@ -247,9 +247,11 @@ fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> Res
     }
 }
 
-/// Requires an explicit group if a rule was added for a dark group after the last raise.
+/// Rejects a rollback that names no group if a dark group got a rule after the last weight
+/// increase.
 ///
-/// The operator may mean the dark release, whereas the default would roll back the active one.
+/// Such a request is ambiguous. By default it would roll back the active release, but the operator
+/// may mean the dark release.
 fn check_no_newer_rule(
     service: &Service,
     current: &Route,
@@ -257,7 +259,8 @@ fn check_no_newer_rule(
 ) -> Result<(), Rejection> {
     let last = service.last_raise.as_ref();
     let has_newer_rule = |name: &&GroupName| {
-        // A rule predates the last raise if it's already in the route that the raise produced.
+        // If the last weight increase produced a route that already had a rule for this group, the
+        // rule isn't newer.
         let had_rule_at_raise = last
             .is_some_and(|last| last.undone_by.is_none() && last.change.after.rules.targets(name));
         service.group_state(name) == Some(GroupState::Dark)
@@ -336,8 +339,8 @@ fn already_undone_notice(
 
 /// Returns the change that removed a group's traffic.
 ///
-/// This prefers the group's rollback, then the change that undid its raise, and finally the latest
-/// history entry that dropped its weight to 0.
+/// The candidates, in order, are the group's rollback, the change that undid its last weight
+/// increase, and the latest history entry that set its weight to 0.
 fn change_that_emptied<'a>(
     service: &'a Service,
     group: &GroupName,
@@ -361,7 +364,8 @@ fn change_that_emptied<'a>(
         .find(|change| change.emptied_groups().any(|name| name == group))
 }
 
-/// Computes the route without `group`, which defaults to the most recently raised groups.
+/// Computes a route that gives `group` no weight. `None` selects the groups that most recently
+/// gained weight.
 fn without_group(
     service: &Service,
     current: &Route,
@@ -398,8 +402,8 @@ fn without_group(
 fn rollback_blocked(service: &Service, current: &Route, cause: RollbackBlocked) -> Rejection {
     let mut choices = match cause {
         RollbackBlocked::NewerRelease { .. } | RollbackBlocked::NoneReady { .. } => Vec::new(),
-        // The older release could also be the bad one, so include forced rollbacks that send
-        // traffic to the newer release.
+        // The last change returned traffic to an older release, but that release could be bad too.
+        // Also suggest forced rollbacks, which send traffic to the newer release.
         RollbackBlocked::Returned { .. } => rollback_choices(service, current, true),
         _ => rollback_choices(service, current, false),
     };

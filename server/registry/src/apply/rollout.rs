@@ -1,9 +1,9 @@
 //! Applies rollout commands.
 //!
-//! Canary analysis runs on the leader, outside the state machine. Its decisions (`transition`) and
-//! operator requests (`start`, `update`) arrive as commands, each of which updates the rollout and
-//! its services' weights atomically. This file contains the logic they share, and the checks that
-//! the leader runs before proposing a move.
+//! Canary analysis runs on the leader, outside the state machine. Both the leader's decisions
+//! (`transition`) and operator requests (`start`, `update`) arrive as commands. Each command
+//! atomically updates the rollout and its services' weights. This file contains the handlers'
+//! shared logic, and the checks that the leader runs before proposing a transition.
 
 mod bake;
 mod canary_in_view;
@@ -50,16 +50,16 @@ impl Registry {
     /// Returns the reason the move would be rejected.
     pub fn check_step(&self, rollout: &Rollout, step: u32) -> Result<(), Finding> {
         self.check_capacity(rollout, step)?;
-        // If the canary already has more traffic than the step calls for, the controls gain weight
-        // and need enough capacity for it.
+        // If the canary already has more traffic than the step calls for, the excess moves to the
+        // controls. Check that they have enough capacity.
         self.check_weights(rollout, step)
             .map_err(|rejection| Finding::new(Cause::ControlTooSmall, rejection.to_string()))
     }
 
-    /// Checks a step's weights by planning them exactly as the move would.
+    /// Checks a step's weights, using the same planning code that applies the step.
     ///
-    /// With a more lenient check, the leader would retry a rejected move forever without reporting
-    /// why.
+    /// If this check were more lenient, the leader would keep proposing a step that always gets
+    /// rejected, and never report why.
     fn check_weights(&self, rollout: &Rollout, step: u32) -> Result<(), Rejection> {
         for canary in &rollout.canaries {
             self.plan_share(canary, rollout.plan.share(step), &Change::default())
@@ -145,8 +145,8 @@ impl Registry {
             .map(|canary| self.plan_share(canary, share, change))
             .collect::<Result<_, _>>()?;
 
-        // Record the controls' capacity before the first step takes traffic from them. Later steps
-        // compare against it.
+        // Record the controls' capacity before the first step reduces their traffic. Later steps
+        // use this value as their baseline.
         if rollout.step.is_none() {
             for canary in &mut rollout.canaries {
                 canary.control_capacity = self.control_capacity(canary);
@@ -158,7 +158,8 @@ impl Registry {
 
         rollout.resumed_from = Cause::None;
         rollout.stepped_back_from = match rollout.position() {
-            // After several consecutive steps back, keep the original position to return to.
+            // Remember which step the rollout should return to. If it steps back several times in a
+            // row, keep the step where it started.
             Some(from) if from > step => rollout.stepped_back_from.or(Some(from)),
             _ => None,
         };
@@ -249,8 +250,8 @@ impl Registry {
         rollout
     }
 
-    /// Marks the canary as its service's newest release, even if it first shipped before its
-    /// controls.
+    /// Marks the canary as the service's newest release, even if the canary originally shipped
+    /// before the controls did.
     fn make_newest(&mut self, canary: &Canary) {
         if let Some(service) = self.service_mut(&canary.service) {
             let number = service.next_release_number();
@@ -300,17 +301,16 @@ impl Registry {
             rules: None,
         };
 
-        // Set `retry` to skip the check for rolled-back groups. It already ran when the rollout
-        // started, and any later rollback would have ended the rollout.
+        // Set `retry` to skip the check that rejects rolled-back groups. The canary passed that
+        // check when the rollout started, and any later rollback would have ended the rollout.
         let change = Change {
             retry: true,
             ..change.clone()
         };
         let mut planned = shift::plan(service, current, &request, &change)?;
 
-        // A step back from 100% is a partial rollback. If it were recorded as a shift, it would
-        // look like a deploy of the controls, and a later `trimtab rollback` would try to roll back
-        // the controls instead of the canary.
+        // Record a step back from 100% as a rollback. A shift would look like a deploy of the
+        // controls, so a later `trimtab rollback` would target the controls instead of the canary.
         if let (Target::Weights(_), Some(new)) = (&request.target, &mut planned.new) {
             new.kind = ChangeKind::Rollback;
         }

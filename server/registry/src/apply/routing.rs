@@ -214,9 +214,9 @@ impl Registry {
                 continue;
             }
 
-            // After a restore, setting a route stops the service from accepting reported routes. A
-            // rollback that leaves the weights alone hasn't chosen a route, so preserve
-            // `known_route`.
+            // `set_route` clears `known_route`, so a service restored from a snapshot stops
+            // accepting reported routes. That's only appropriate when the operator chooses a route.
+            // Keep `known_route` if a rollback leaves the weights unchanged.
             let keeps_weights = |route: &Arc<Route>| route.weights == new.route.weights;
             let only_marks =
                 !plan.rolled_back.is_empty() && service.route().is_some_and(keeps_weights);
@@ -229,7 +229,8 @@ impl Registry {
                     group.rolled_back_by = Some(Arc::clone(&route_change));
                 }
             }
-            // Clean up empty groups that were only kept alive by a removed rule.
+            // An empty group is kept while a rule targets it. Delete such groups if this change
+            // removed their rules.
             for group in route_change
                 .before
                 .iter()

@@ -77,8 +77,9 @@ pub(super) fn plan_weights(
         warnings.extend(guard.check(current, &route, request, change.force)?);
     }
 
-    // Requesting the current weights confirms the route, which disables route recovery. A job that
-    // keeps reapplying the same policy says nothing about the weights, so it must not confirm them.
+    // Explicitly requesting the current weights confirms the route, which disables route recovery.
+    // A request that only reapplies the same policy, as a recurring job might, doesn't choose any
+    // weights and must not count as confirmation.
     let sets_route = !is_same || request.target != Target::Keep;
     let new = NewRoute {
         route: Arc::new(route),
@@ -142,8 +143,8 @@ fn check_group(service: &Service, name: &GroupName, retry: bool) -> Result<(), R
     }
 }
 
-/// Validates a new rule's target group, returning a warning if it's accepted with no ready
-/// instances.
+/// Validates a new rule's target group. Returns a warning if the rule is allowed even though the
+/// group has no ready instances.
 fn check_rule(
     service: &Service,
     rule: &Rule,
@@ -156,8 +157,9 @@ fn check_rule(
         return Ok(None);
     }
 
-    // A rule with fallback is safe, because its requests follow the weights instead of failing.
-    // Operators also tend to add the fallback precisely when the group is down.
+    // The group has no ready instances, but a rule with fallback is still safe: matching requests
+    // follow the weights instead of failing. Operators also tend to add the fallback precisely when
+    // the group is down.
     if !change.force && !rule.fallback {
         return Err(Rejection::RuleWithoutInstance {
             service: service.name().clone(),
@@ -170,7 +172,8 @@ fn check_rule(
 
 /// Warns if a new rule targets a rolled-back group.
 ///
-/// The rule suspends the rollback, which makes the group eligible for fallback traffic too.
+/// While the rule exists, the group's rollback is suspended, so the group can also receive fallback
+/// traffic.
 fn suspended_rollback_warning(service: &Service, group: &GroupName) -> Option<String> {
     service.group(group)?.rolled_back_by.as_ref()?;
     Some(format!(
@@ -212,8 +215,8 @@ pub(super) fn resolve(
 
 /// Returns a share for `group` that is proportional to its ready capacity.
 ///
-/// Fails with `true` if the other weighted groups have no ready capacity, or `false` if there
-/// aren't any.
+/// Returns `Err(true)` if the other weighted groups have no ready capacity, and `Err(false)` if no
+/// other group has weight.
 fn proportional_canary_share(
     current: &Route,
     group: &GroupName,

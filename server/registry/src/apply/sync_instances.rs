@@ -37,12 +37,14 @@ impl Registry {
         let name = &request.service;
         let mut events = Vec::new();
 
-        // Links don't own services, so they can't claim one or restore its route.
+        // A link never owns a service, so it can't claim the service or restore the service's
+        // route.
         let is_owner = !request.source.is_link();
         let mut changed = is_owner && self.claim_service(at, request, &mut events);
 
-        // Add before removing. A retiring group is deleted with its last instance, so replacing all
-        // of its instances in the opposite order would recreate the group and lose its teardown.
+        // Add instances before removing any. A retiring group is deleted with its last instance, so
+        // removing first could delete the group and then recreate it as a group that isn't
+        // retiring.
         let mut added = Vec::new();
         let mut rejected = Vec::new();
         for instance in &request.put {
@@ -133,8 +135,8 @@ impl Registry {
 
     /// Removes synced instances.
     ///
-    /// Their addresses may soon be reassigned to other services, so this also tells callers not to
-    /// keep them as a last resort.
+    /// Their addresses may soon be reassigned to other services, so callers are also told not to
+    /// use these instances as a last resort.
     pub(super) fn remove_synced(
         &mut self,
         at: Position,
@@ -167,8 +169,8 @@ impl Registry {
             .collect()
     }
 
-    /// Assigns a new service to its oldest instance's namespace, or restores its allowlist after
-    /// data loss.
+    /// Fills in a service's namespace allowlist. A new service allows the namespace of its oldest
+    /// instance. After data loss, the previous allowlist is restored instead.
     ///
     /// Returns whether any namespace was added.
     fn claim_service(
@@ -204,8 +206,8 @@ impl Registry {
             }
             is_new = true;
 
-            // The source's claim about the old allowlist can't be verified, so record it for
-            // operators to audit.
+            // The source says that this namespace used to be allowed, but we can't verify that. Add
+            // a history entry for operators to audit.
             if !is_unclaimed {
                 let mut change = Change {
                     at: request.at,
@@ -226,8 +228,8 @@ impl Registry {
 
     /// Enforces the restrictions on links.
     ///
-    /// A link can only add instances to the group named after it, in a service that already has a
-    /// local route. No other source can use that group.
+    /// A link can only add instances to a service that already has a local route. The instances'
+    /// group must have the same name as the link, and no other source can use that group.
     fn check_link(&self, request: &SyncInstances, new: &SyncedInstance) -> Result<(), Rejection> {
         let is_link = request.source.is_link();
         if !is_link && new.group.is_remote() {
@@ -471,8 +473,8 @@ fn restore_service(
         return;
     }
     for name in &known.retiring {
-        // Only restore a teardown if this source owns the whole group, so that it can't stop anyone
-        // else's instances.
+        // Only restore the teardown if every instance in the group came from this source. A source
+        // must not be able to stop anyone else's instances.
         let owns_all_instances = service
             .instances()
             .filter(|instance| instance.group() == name)

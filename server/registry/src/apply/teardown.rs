@@ -1,8 +1,8 @@
 //! Tears down groups.
 //!
 //! A teardown removes the group's rules and tells its instances to stop. The group is deleted when
-//! the last one leaves. The registry can't stop synced instances, so it drains them until their
-//! source removes them.
+//! its last instance leaves. Synced instances can't be stopped by the registry, so they stay
+//! drained until their source removes them.
 
 mod selection;
 
@@ -33,9 +33,10 @@ use crate::model::timestamp::saturating_millis;
 const WORKLOADS_LISTED_MAX: usize = 5;
 
 impl Teardown {
-    /// Returns `end_streams_after` truncated to its encoded precision.
+    /// Returns `end_streams_after` truncated to milliseconds, the precision stored in the Raft log.
     ///
-    /// This keeps the state identical whether or not the command was round-tripped through the log.
+    /// A command must produce the same state whether it's applied directly or decoded from a log
+    /// entry.
     fn encoded_end_streams_after(&self) -> Duration {
         Duration::from_millis(saturating_millis(self.end_streams_after))
     }
@@ -172,8 +173,8 @@ impl Registry {
         let mut events = Vec::with_capacity(2);
         let ends_service = service.weight(name) > 0;
 
-        // Collect these before marking the group as retiring, after which all of its instances
-        // count as leaving.
+        // Find the instances that aren't leaving yet. This must happen first, because every
+        // instance counts as leaving once the group is marked as retiring.
         let newly_leaving: Vec<LeaseKey> = service
             .instances()
             .filter(|instance| instance.group() == name && !service.is_leaving(instance))
@@ -220,8 +221,8 @@ impl Registry {
 impl Service {
     /// Returns a copy of the service with the teardown of `groups` canceled.
     ///
-    /// This only works for groups made up entirely of synced instances, which a teardown doesn't
-    /// stop. Returns `None` if no group qualifies.
+    /// A teardown stops all instances except synced ones, so it can only be canceled if every
+    /// instance in the group is synced. Returns `None` if no group qualifies.
     pub(super) fn without_teardown(&self, groups: &[&GroupName]) -> Option<Service> {
         let mut restored = None;
         for name in groups {
@@ -318,8 +319,9 @@ fn remove_rules(service: &mut Service, at: Position, groups: &[GroupName], chang
         restored: None,
     };
 
-    // `set_route` clears `known_route`, which stops the service from accepting reported routes
-    // after a restore. A teardown hasn't chosen a route, so preserve it.
+    // `set_route` clears `known_route`, so a service restored from a snapshot stops accepting
+    // reported routes. That's only appropriate when the operator chooses a route, so keep
+    // `known_route` across a teardown.
     let known_route = service.known_route.take();
     service.set_route(at.revision(), new, change);
     service.known_route = known_route;

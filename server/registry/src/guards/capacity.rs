@@ -19,10 +19,11 @@ pub(crate) struct CapacityGuard<'a> {
 }
 
 impl<'a> CapacityGuard<'a> {
-    /// Creates a guard that measures groups against the capacity serving the `current` route.
+    /// Creates a guard that estimates the service's load from the ready capacity of the groups in
+    /// the `current` route.
     ///
     /// While traffic is split, several groups may be running at full size, so their combined
-    /// capacity overstates the load. In that case, it's capped at the capacity from before the
+    /// capacity overstates the load. The estimate is then capped at the capacity from before the
     /// split.
     pub(crate) fn new(
         service: &'a Service,
@@ -84,7 +85,8 @@ impl<'a> CapacityGuard<'a> {
 
     /// Returns the shortage if `group` lacks the ready instances or capacity for `weight`.
     ///
-    /// An `even` share is already derived from capacity, so it only requires one ready instance.
+    /// `even` means that the weight was derived from the group's capacity. One ready instance is
+    /// then enough.
     pub(crate) fn shortage(
         &self,
         group: &GroupName,
@@ -137,7 +139,7 @@ impl Service {
     ///
     /// A scale-down can only be detected when one workload, such as an Argo Rollout, runs every
     /// group. The largest group then indicates the workload's size. With separate workloads, a
-    /// group that shrank may have lost instances that it still needs.
+    /// deliberate scale-down looks the same as a group losing instances that it still needs.
     pub(crate) fn adjust_for_scale_down(&self, recorded_capacity: u64) -> u64 {
         let mut workload = None;
         let mut sizes = BTreeMap::<_, u64>::new();

@@ -19,7 +19,8 @@ impl Registry {
         service: &Service,
         group: &GroupName,
     ) -> Option<&Arc<Rollout>> {
-        // Groups in an initial or recovered route have no `raise`, so use their creation revision.
+        // A deploy starts with `raise`, the change that gave the group weight. Groups in an initial
+        // or recovered route have no such change, so use their creation revision.
         let known = service.group(group)?;
         let started = known
             .raise
@@ -44,8 +45,8 @@ impl Registry {
         })
     }
 
-    /// Rejects a route that sends more traffic to a release whose latest bake hasn't passed, or
-    /// whose deploy an operator has called off.
+    /// Rejects a route that increases a release's traffic if the release's latest bake hasn't
+    /// passed, or if an operator has canceled the deploy.
     pub(crate) fn check_bake_passed(
         &self,
         service: &Service,

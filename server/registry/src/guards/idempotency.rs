@@ -1,8 +1,8 @@
 //! Deduplicates operator requests and rejects stale ones.
 //!
-//! A stalled replica can propose a request minutes after the client has retried it elsewhere, by
-//! which time an operator may have undone the change. To keep it from being reapplied, each service
-//! records its recent requests, including no-ops and rejections.
+//! A stalled replica can propose a request minutes after the client has retried it elsewhere. An
+//! operator may have undone the change by then, so the late copy must not be applied. To recognize
+//! late copies, each service records its recent requests, including no-ops and rejections.
 
 use std::sync::Arc;
 
@@ -57,7 +57,8 @@ impl Registry {
             Err(_) => &[],
         };
 
-        // Don't record rejections without a request ID, since retries couldn't be matched to them.
+        // Only record a rejection if the request has an ID. Without an ID, a retry couldn't be
+        // matched to the record.
         if rejection.is_none() || !change.request_id.is_empty() {
             for (name, operation) in operations {
                 if let Some(service) = self.service_mut(name) {
@@ -106,8 +107,8 @@ impl Registry {
                 });
             }
 
-            // Rerun the request on a copy. A no-op means that the first attempt is still in effect;
-            // anything else means that it has been undone.
+            // Rerun the request on a copy of the registry. If nothing changes, the first attempt is
+            // still in effect. Otherwise, the first attempt has since been undone.
             return match execute(&mut self.clone()) {
                 Ok(result) if result.events.is_empty() => Ok(result),
                 _ => Err(Rejection::Undone {
@@ -149,8 +150,8 @@ impl Registry {
                 && request.subject.overlaps(subject)
         });
 
-        // No-op requests don't conflict with a revocation. Otherwise, an attacker with a stolen
-        // operator certificate could block its revocation by continually sending no-ops.
+        // No-op requests don't conflict with a revocation. Otherwise, an attacker could keep a
+        // stolen operator certificate from being revoked by continually sending no-ops.
         if subject.revokes {
             conflicts.any(|request| request.changed)
         } else {
@@ -228,8 +229,9 @@ impl Service {
         started: Revision,
         operation: &Operation,
     ) -> Result<(), Rejection> {
-        // Conflicts can't be ruled out if the relevant records were evicted, or if `started` is in
-        // the future and must have come from another cluster.
+        // Conflicts can't be ruled out in two cases: records newer than `started` have been
+        // evicted, or `started` is in the future. A future revision must have come from another
+        // cluster.
         if started < self.requests_since || started >= at {
             return Err(Rejection::StartedTooEarly {
                 service: self.name.clone(),
@@ -237,7 +239,8 @@ impl Service {
             });
         }
 
-        // A newer request doesn't conflict if it's identical or this one takes precedence.
+        // A newer request isn't a conflict if it's identical to `operation`, or if `operation`
+        // takes precedence over it.
         let is_same =
             |request: &RequestRecord| operation.is_idempotent() && request.operation == *operation;
         let mut newer = self.requests_after(started, operation);

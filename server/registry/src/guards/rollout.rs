@@ -89,13 +89,15 @@ impl Registry {
                 continue;
             };
 
-            // Undoing a step back takes load off the controls, so their size doesn't matter.
+            // Skip the checks on the controls when the canary is regaining traffic after a step
+            // back, because that only reduces their load.
             let is_return = rollout.has_shipped || Some(step) <= rollout.stepped_back_from;
             if !is_return && Some(step) > rollout.step {
                 service.check_control_running(canary)?;
             }
-            // A bake never exceeds the share that the operator chose, so it's exempt from the equal
-            // load requirement.
+            // A rollout's bake step requires similar per-instance load on the canary and the
+            // controls. A standalone bake is exempt, because it never exceeds the share that the
+            // operator chose.
             let needs_equal_load = step == rollout.plan.bake_step() && !rollout.is_bake();
             service.check_canary(canary, share, needs_equal_load)?;
             if share > SAFE_SHARE_MAX && !is_return {
@@ -107,8 +109,8 @@ impl Registry {
 }
 
 impl Service {
-    /// Rejects analyzing a release that shares traffic with a newer one. A step back would send its
-    /// traffic to a release that was never analyzed.
+    /// Rejects analyzing `group` while it shares traffic with a newer release. A step back would
+    /// move traffic to that newer release, which was never analyzed.
     pub(crate) fn check_no_newer_control(&self, group: &GroupName) -> Result<(), RolloutRejection> {
         match self.newer_active_release(group) {
             Some(newer) if self.weight(group) > 0 => Err(RolloutRejection::NewerControl {
@@ -141,7 +143,8 @@ impl Service {
         let service = &canary.service;
         let capacity_advice = self.capacity_advice(&canary.controls, needed);
         let message = format!(
-            "{service} {control} could not handle a rollback: {problem}. {capacity_advice}"
+            "{service} {control} would be unable to handle a rollback: {problem}. \
+             {capacity_advice}"
         );
         Err(Finding::new(Cause::ControlTooSmall, message))
     }

@@ -25,7 +25,8 @@ pub struct ClusterChange {
     pub author: Author,
     /// The reason for the change.
     pub reason: Reason,
-    /// The replica that this change removed or replaced, unless it was removed to be readmitted.
+    /// The replica that this change removed or replaced. `None` if the replica was only removed so
+    /// that it could rejoin.
     pub removed_replica: Option<ReplicaId>,
 }
 
@@ -57,7 +58,7 @@ pub(crate) struct ClusterRequest {
     pub(crate) changed: bool,
 }
 
-/// The target of a [`ClusterRequest`]. Requests with overlapping subjects can undo each other.
+/// What a [`ClusterRequest`] modifies. Two requests can undo each other if their subjects overlap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Subject {
     /// The service in which a namespace is allowed or denied.

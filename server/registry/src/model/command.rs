@@ -126,7 +126,8 @@ pub struct Register {
 /// serving traffic. See the `reported_routes` module.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownRoute {
-    /// ID of the cluster that sent the route, or 0 if it was guessed or restored from a snapshot.
+    /// ID of the cluster that sent the route, or 0 if the route was guessed or restored from a
+    /// snapshot.
     pub cluster: u64,
     /// The route's revision in that cluster.
     pub revision: Revision,
@@ -192,8 +193,8 @@ pub struct SetStatus {
     pub status: DeclaredStatus,
     /// Why the instance is not READY.
     pub reason: Reason,
-    /// Orders the reports sent under one lease, or 0 if the order is unknown. The number increases
-    /// with each new status and stays the same across retries.
+    /// The report's sequence number within its lease, or 0 if the order is unknown. The number
+    /// increases with each new status and stays the same across retries.
     pub sequence: u32,
     /// When the status was reported. Recorded in the history if this creates the first route.
     pub at: Timestamp,
@@ -214,7 +215,8 @@ pub struct Deregister {
 
 /// A batch of lease state changes proposed by the leader.
 ///
-/// The batch only applies in that leader's term, and skips leases that changed after it was built.
+/// The batch only applies in that leader's term. Leases that changed after the batch was built are
+/// skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpireLeases {
     /// The proposing leader's term.
@@ -289,8 +291,9 @@ pub struct ServiceShift {
     pub target: Target,
     /// If set, the change is rejected unless the route is at this revision.
     pub expected: Option<Revision>,
-    /// Number of ready instances that a group needs before it can gain weight. If `None`, the group
-    /// needs a proportional share of the capacity that currently serves the traffic.
+    /// Number of ready instances that a group needs before it can gain weight. If `None`, the
+    /// requirement is proportional: a group at 10% needs 10% of the capacity currently serving
+    /// traffic.
     pub min_ready: Option<u32>,
     /// The new policy, or `None` to keep the current one.
     pub policy: Option<RoutePolicy>,
@@ -422,8 +425,8 @@ pub struct AdjustInstance {
 pub enum Adjustment {
     /// Drain the instance for this long (truncated to milliseconds), or indefinitely if `None`.
     Drain(Option<Duration>),
-    /// Drain the instance for the lifetime of its current process. The adapter uses the number to
-    /// recognize that process, and is responsible for ending the drain.
+    /// Drain the instance for the lifetime of its current process. The value identifies that
+    /// process to the adapter, and the adapter is responsible for ending the drain.
     DrainProcess(i64),
     /// End the drain, reverting to the instance's reported status.
     Undrain,

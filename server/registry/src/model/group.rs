@@ -21,8 +21,9 @@ pub struct Group {
     pub created: Revision,
     /// Whether the group has ever had weight.
     pub had_weight: bool,
-    /// Orders releases by when they first received weight; a higher number means a *newer* release.
-    /// A canary, rollout or retry makes the group the newest again.
+    /// The group's position in release order. A higher number means a *newer* release. The number
+    /// is assigned when the group first receives weight, and a canary, rollout or retry makes the
+    /// group the newest again.
     pub release_number: u64,
     /// Whether the group lost its traffic because its deploy was reverted, by a rollback or
     /// otherwise. If it receives traffic again, it's treated as a new release.
@@ -82,7 +83,8 @@ impl Group {
         self.had_weight && !self.retiring && self.rollback().is_none()
     }
 
-    /// Returns the rollback that bars this group from gaining weight without `retry`, if any.
+    /// Returns the change that rolled this group back, if any. A rolled-back group can only gain
+    /// weight with `retry`.
     pub(crate) fn rollback(&self) -> Option<&Arc<RouteChange>> {
         self.rolled_back_by
             .as_ref()

@@ -18,8 +18,8 @@ pub enum GroupState {
     /// Imported from another region by a link. Never has weight, and only receives traffic as a
     /// last resort.
     Remote,
-    /// Registered under the name of a group that was torn down. It may be the old release, revived
-    /// by its supervisor, so unlike a dark group it receives no fallback traffic.
+    /// Has the same name as a group that was torn down. A supervisor may have restarted the old
+    /// release, so this group, unlike a dark group, receives no fallback traffic.
     TornDown,
 }
 

@@ -26,8 +26,8 @@ pub const CAPACITY_MAX: u32 = 10_000;
 pub const CAPACITY_DEFAULT: u16 = 100;
 /// Minimum TTL, in milliseconds.
 ///
-/// A lease must survive a hung replica. That takes one keepalive interval (a third of the TTL), a
-/// one-second timeout and a retry against another replica.
+/// A lease must survive a hung replica. The TTL therefore has to cover one keepalive interval (a
+/// third of the TTL), a one-second timeout and a retry against another replica.
 pub const TTL_MS_MIN: u64 = 3_000;
 /// Maximum TTL, in milliseconds.
 pub const TTL_MS_MAX: u64 = 600_000;
@@ -294,7 +294,8 @@ impl Instance {
 
     /// Returns whether two versions of an instance look the same to callers, ignoring status.
     pub fn is_same_endpoint_as(&self, other: &Instance) -> bool {
-        // A new field that callers can see must be compared here, or deltas will omit its changes.
+        // When you add a field that callers can see, compare it here. Otherwise, deltas will omit
+        // changes to that field.
         let Self {
             id: _,
             address,
@@ -439,8 +440,8 @@ pub struct LeaseKey {
     pub lease: Revision,
 }
 
-/// Skips the service name for speed. Each registration hashes the key several times, and the other
-/// two fields are almost always unique.
+/// Hashes only the instance ID and lease, which together are almost always unique. Skipping the
+/// service name saves time, because each registration hashes the key several times.
 impl Hash for LeaseKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.instance.hash(state);

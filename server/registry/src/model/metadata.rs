@@ -20,7 +20,8 @@ pub const METADATA_BYTES_MAX: usize = 4_096;
 /// The key that declares an instance's HTTP version.
 const PROTOCOL_KEY: &str = "trimtab.protocol";
 
-/// Terminates each key and value. This is unambiguous because both must be printable.
+/// Terminates each key and value. Keys and values must be printable, so they never contain this
+/// character.
 const TERMINATOR: char = '\0';
 
 /// The HTTP version that an instance serves.

@@ -23,8 +23,8 @@ pub struct Applied {
 
 /// The outcome of an accepted command.
 ///
-/// `revision` is the log index of the change. For a no-op or dry run, it's the index of the most
-/// recent earlier change.
+/// `revision` is the log index of the change. A no-op or dry run changes nothing, so it reports the
+/// index of the previous change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The outcome of `Register`.

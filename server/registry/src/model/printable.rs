@@ -1,6 +1,6 @@
 //! Sanitizes untrusted client text for display in a terminal.
 
-/// Length at which [`quoted`] truncates, in bytes. Leaves room for a client's name and identity.
+/// Maximum number of bytes that [`quoted`] keeps. This is enough for a client's name and identity.
 const QUOTED_BYTES_MAX: usize = 128;
 
 /// Maximum length of a client's self-reported name, in bytes.
@@ -16,7 +16,8 @@ pub fn is_printable(character: char) -> bool {
         return !character.is_ascii_control();
     }
 
-    // U+200C and U+200D are also invisible, but some languages and emoji depend on them.
+    // U+200C and U+200D are allowed even though they're invisible, because some languages and emoji
+    // depend on them.
     let is_hidden = matches!(
         character,
         '\u{61c}'
@@ -48,7 +49,8 @@ pub fn shortened(text: &str, bytes_max: usize) -> String {
 
 /// Sanitizes a client's self-reported name, replacing whitespace with underscores.
 ///
-/// A name containing spaces could pass for another client's name followed by its identity.
+/// Messages show a client's name followed by its identity. If names could contain spaces, a client
+/// could forge both parts and pass for another client.
 pub fn sanitize_client_name(text: &str) -> String {
     shortened(
         &text.replace(char::is_whitespace, "_"),

@@ -214,7 +214,8 @@ pub enum Rejection {
 
     /// The request was delayed, and applying it now could undo a newer change.
     #[error(
-        "the request to {description} was overtaken by a newer change, and had no effect; retry it if it's still needed"
+        "the request to {description} was superseded by a newer change and had no effect; retry \
+         it if it's still needed"
     )]
     Overtaken {
         /// A description of the request.
@@ -287,8 +288,8 @@ pub enum Rejection {
         from: SourceNamespace,
     },
 
-    /// The instance ID has a different owner. Sources can't take over IDs from each other or from
-    /// self-registered instances, and vice versa.
+    /// The instance ID has a different owner. A source can't take an ID from another source or from
+    /// a self-registered instance. A self-registered instance can't take a source's ID either.
     #[error(
         "instance ID {instance} is already used in {service} by another source or registration \
          method; use a different ID"
@@ -473,8 +474,8 @@ pub enum RollbackBlocked {
         /// A description of the change.
         change: String,
     },
-    /// A rule was added for a dark group after the last deploy, so the operator could mean either
-    /// release.
+    /// A rule was added for a dark group after the last deploy. The operator could mean either the
+    /// dark group or the deployed release.
     #[error(
         "cannot tell which group to roll back: a rule also routes {service} traffic to {group}, \
          which has no weight"
@@ -511,7 +512,7 @@ pub enum RollbackBlocked {
     },
     /// The earlier route has no ready instance.
     #[error(
-        "cannot roll {service} back to {} until an instance there is ready",
+        "cannot roll {service} back to {} until at least one instance is ready",
         format_groups(.groups)
     )]
     NoneReady {

@@ -66,8 +66,8 @@ impl Operation {
         )
     }
 
-    /// Returns whether this operation should proceed even though `newer` was applied while it was
-    /// in flight.
+    /// Returns whether this operation should proceed even though a request that overtook it,
+    /// `newer`, has already been applied.
     ///
     /// A rollback must not fail just because a job concurrently resumed the rollout or added a
     /// rule.

@@ -1,8 +1,8 @@
 //! Replicated state for rollouts, which shift traffic to new groups in steps.
 //!
-//! A *bake* is a rollout whose last step is the share that the release already has. It starts at
-//! that step and ends when the step passes. In between, it can step back, return and roll back like
-//! any other rollout.
+//! A *bake* is a rollout that analyzes a release at its current share of traffic. That share
+//! becomes the plan's last step. The bake starts there, and ends when that step passes. Until then,
+//! it can step back, advance again or roll back like any other rollout.
 
 mod notification;
 mod plan;
@@ -31,8 +31,8 @@ pub const SAFE_SHARE_MAX: u32 = 2_500;
 pub struct Rollout {
     /// The revision at which the rollout started, which serves as its ID.
     pub id: Revision,
-    /// The revision of the rollout's last change. Moves must match it, which keeps the leader from
-    /// acting on stale state.
+    /// The revision of the rollout's last change. The leader includes this revision in each
+    /// transition it proposes, so that decisions based on stale state are rejected.
     pub revision: Revision,
     /// One canary per service, sorted by service name.
     pub canaries: Vec<Canary>,
@@ -77,8 +77,9 @@ pub struct Rollout {
     pub check_output: String,
     /// Undelivered webhook notifications, oldest first.
     pub notifications: Vec<Notification>,
-    /// The leader's analysis state as of its last move, opaque to the state machine. A bake
-    /// inherits the checkpoint of the previous bake or rollout in the same deploy.
+    /// The canary analysis state that the leader saved with its last transition. The state machine
+    /// doesn't interpret these bytes. A bake inherits the checkpoint of the previous bake or
+    /// rollout in the same deploy.
     pub checkpoint: Bytes,
 }
 
@@ -286,7 +287,8 @@ impl Rollout {
         self.next_step() as usize >= self.plan.steps.len()
     }
 
-    /// Returns whether this is a bake at its starting share, the only step at which it can pass.
+    /// Returns whether this is a bake whose canary has the share it started with. A bake can only
+    /// pass at that share.
     pub fn is_at_starting_share(&self) -> bool {
         self.is_bake() && self.is_at_last_step()
     }

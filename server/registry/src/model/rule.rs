@@ -86,7 +86,7 @@ impl Rules {
     pub fn new(rules: Vec<Rule>) -> Result<Self, Invalid> {
         if rules.len() > RULES_MAX {
             let value = format_args!("{} rules", rules.len());
-            let limit = format!("must be at most {RULES_MAX}");
+            let limit = format!("must have at most {RULES_MAX} entries");
             return Err(Invalid::new("rules", value, limit));
         }
 

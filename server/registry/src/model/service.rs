@@ -30,21 +30,22 @@ use crate::model::view::ServiceView;
 pub struct Service {
     pub(crate) name: ServiceName,
     pub(crate) revision: Revision,
-    /// `None` until the first instance is READY, and again while a removed service's last instances
-    /// shut down.
+    /// The current route. `None` before any instance has become READY, and while a removed
+    /// service's last instances shut down.
     pub(crate) route: Option<Arc<Route>>,
     pub(crate) route_revision: Revision,
-    /// The latest route known from the previous cluster. Only set while the current route is one
-    /// restored from a snapshot.
+    /// The previous cluster's latest known route. Only set if the current route was restored from a
+    /// snapshot.
     pub(crate) known_route: Option<Arc<KnownRoute>>,
     /// Whether an operator has confirmed the route by requesting it again. Reported routes can't
     /// replace a confirmed one.
     pub(crate) is_confirmed: bool,
-    /// While traffic is split, the ready capacity that served all of it just before the split.
+    /// The ready capacity that served all traffic just before the current traffic split began. Only
+    /// set during a split.
     pub(crate) baseline: Option<u64>,
     pub(crate) groups: BTreeMap<GroupName, Group>,
-    /// Rollbacks of groups that have since been removed, kept in case a restarted instance
-    /// recreates the group.
+    /// For each group that was rolled back and then removed, the change that rolled it back. If a
+    /// restarted instance recreates the group, the group is still rolled back.
     pub(crate) removed_rollbacks: BTreeMap<GroupName, Arc<RouteChange>>,
     /// Names of torn-down groups that haven't been redeployed, oldest first. Holds at most
     /// [`GROUPS_MAX`].
@@ -122,8 +123,8 @@ impl Service {
 
     /// Returns the group state to publish in views.
     ///
-    /// A rolled-back group keeps that state during its teardown, so that callers don't fall back to
-    /// it.
+    /// A rolled-back group is still reported as rolled back during its teardown, so that callers
+    /// don't use the group as a fallback.
     pub(crate) fn state_for_callers(&self, group: &Group) -> GroupState {
         if group.name.is_remote() {
             GroupState::Remote
@@ -258,7 +259,8 @@ impl Service {
         }
     }
 
-    /// Returns the oldest group with no weight, rules or instances, to evict at the group limit.
+    /// Picks a group to evict when the service reaches its group limit: the oldest group with no
+    /// weight, rules or instances.
     pub(crate) fn evictable_group(&self) -> Option<&GroupName> {
         self.groups
             .values()
@@ -391,8 +393,8 @@ impl Service {
         self.record_raise(&entry);
         self.update_groups(&new.route);
 
-        // When traffic is first split, record the capacity that was serving all of it. That's our
-        // estimate of what the full load needs until a single group has 100% again.
+        // When a traffic split begins, record the capacity of the group that had 100%. Until the
+        // split ends, that's our estimate of the capacity needed for the full load.
         self.baseline = match (self.sole_active_group(), new.route.weights.only()) {
             (_, Some(_)) => None,
             (Some(alone), None) => Some(self.ready_capacity(alone)),
@@ -413,7 +415,8 @@ impl Service {
 
     /// Updates group state for a new route.
     ///
-    /// Giving a group weight clears its rollback, whereas a rule only suspends it.
+    /// A rolled-back group loses that status if the route gives it weight. If the group only gets a
+    /// rule, the status is suspended until the rule is removed.
     fn update_groups(&mut self, route: &Route) {
         self.torn_down.retain(|name| route.weights.get(name) == 0);
 
@@ -523,10 +526,11 @@ impl Service {
         (!is_served).then(|| Arc::new(reported))
     }
 
-    /// Returns the latest route reported since a snapshot restore, limited to groups that can
-    /// serve.
+    /// Returns the latest route reported since a snapshot restore, omitting groups that can't serve
+    /// traffic.
     ///
-    /// Returns `None` if it matches the restored route, or once an operator has chosen a route.
+    /// Returns `None` if the reported route matches the restored route, or once an operator has
+    /// chosen a route.
     pub fn reported_route(&self) -> Option<Route> {
         let route = self.route.as_ref()?;
         let newest = self.known_route.as_ref()?;

@@ -97,7 +97,8 @@ impl fmt::Display for Origin {
 
 /// The sorted list of namespaces that may provide a service's instances.
 ///
-/// An empty list is kept so that another namespace can't claim the service as new.
+/// The list is kept even when empty. Otherwise, the service would look new and any namespace could
+/// claim it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AllowedNamespaces {
     pub(crate) namespaces: Vec<SourceNamespace>,

@@ -31,9 +31,9 @@ pub struct Registry {
     pub(crate) applied: Position,
     pub(crate) cluster_version: u32,
     pub(crate) outcome_hash: OutcomeHash,
-    /// The newest lease whose instance was removed. A registration that started before this
-    /// revision could bring a removed instance back, so it's rejected. Tracking one revision avoids
-    /// keeping a tombstone for every removed instance.
+    /// The highest lease revision among all removed instances. A registration that started before
+    /// this revision is rejected, because it could bring a removed instance back. Tracking one
+    /// revision avoids keeping a tombstone for every removed instance.
     pub(crate) newest_ended_lease: Revision,
     pub(crate) services: OrdMap<ServiceName, Arc<Service>>,
     pub(crate) addresses: AddressIndex,

@@ -22,8 +22,8 @@ pub struct ServiceView {
     pub route: Arc<Route>,
     /// A temporary override for `route` after a snapshot restore.
     ///
-    /// Set while a weighted group in the restored route has no READY instances. It's the latest
-    /// route reported by instances, limited to the groups that do have one.
+    /// Set while a weighted group in the restored route has no READY instances. The override is the
+    /// latest route that instances have reported, limited to groups with a READY instance.
     pub fallback_route: Option<Arc<Route>>,
     /// The revision at which the route last changed, for use in conditional updates.
     pub route_revision: Revision,
@@ -32,7 +32,8 @@ pub struct ServiceView {
     pub first_registration_at: Option<Timestamp>,
     /// The weighted groups, oldest release first.
     pub release_order: Vec<GroupName>,
-    /// While traffic is split, the ready capacity that served all of it just before the split.
+    /// The ready capacity that served all traffic just before the current traffic split began. Only
+    /// set during a split.
     pub baseline: Option<u64>,
     /// Every group, sorted by name.
     pub groups: Vec<(GroupName, GroupState)>,

@@ -209,7 +209,7 @@ fn shrunken_control_blocks_steps_above_25_percent_until_promoted() {
     world.apply_move(Move::Advance);
     let rejection = world.rejected(&world.move_to(Move::Advance)).to_string();
     assert!(
-        rejection.contains("could not handle a rollback"),
+        rejection.contains("would be unable to handle a rollback"),
         "{rejection}"
     );
     world.apply(&update_rollout(Action::PromoteAll)).unwrap();
@@ -346,7 +346,7 @@ fn invalid_plans_are_rejected() {
         (with_steps(&[0, 500]), "above 0%"),
         (with_steps(&[500, 10_000]), "below 100%"),
         (with_steps(&[500, 500]), "strictly increasing"),
-        (with_steps(&[6_000, 9_000]), "at or below 50%"),
+        (with_steps(&[6_000, 9_000]), "start at 50% or less"),
         (
             Plan {
                 pause_at: vec![700],

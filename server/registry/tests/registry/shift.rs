@@ -158,7 +158,7 @@ fn switch_requires_the_current_serving_capacity() {
     assert_eq!(
         rejection.to_string(),
         "s v2 is not ready for 100% of traffic: 4 of 4 instances are ready (capacity 400), but \
-         it needs capacity 500 (the current serving capacity is 500). Start more instances"
+         it needs a capacity of 500 (the current serving capacity is 500). Start more instances"
     );
     let numbers = too_few(rejection);
     assert_eq!((numbers.ready, numbers.ready_capacity), (4, 400));
@@ -247,7 +247,7 @@ fn force_overrides_the_guard_with_a_warning() {
     let routed = world.routed(&command).unwrap();
     assert_eq!(world.weights("s"), "v2=10000");
     assert!(
-        routed.warnings[0].text.contains("needs capacity 500"),
+        routed.warnings[0].text.contains("needs a capacity of 500"),
         "{:?}",
         routed.warnings
     );

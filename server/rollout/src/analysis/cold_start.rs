@@ -25,7 +25,7 @@ pub(crate) struct ColdStarts {
     /// Requests since the last excluded error.
     #[prost(uint64, tag = "2")]
     pub(crate) later_requests: u64,
-    /// Remaining error allowance for each instance that has received traffic.
+    /// How many more errors may be excluded for each instance that has received traffic.
     #[prost(btree_map = "string, uint64", tag = "3")]
     allowances: BTreeMap<String, u64>,
 }

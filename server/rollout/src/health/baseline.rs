@@ -45,7 +45,8 @@ pub(super) struct Baseline {
 impl Baseline {
     /// Computes a baseline from the median of the pre-rollout `minutes`, given newest first.
     ///
-    /// If the newest minute was worse, it's used instead, so that a fix can ship during an outage.
+    /// If the newest minute was worse than the median, that minute becomes the baseline. An ongoing
+    /// outage then isn't blamed on the canary, so a fix can still ship.
     pub(super) fn from_history(
         minutes: &[Summary],
         interval_seconds: u32,
@@ -59,7 +60,8 @@ impl Baseline {
             _ => return Self::default(),
         };
 
-        // At low traffic the median minute has no errors at all, so use longer periods.
+        // At low traffic, most minutes have no errors and the median would be 0. Combine minutes
+        // into periods of about `REQUESTS_MIN` requests first.
         let length = (REQUESTS_MIN * minutes.len() as f64 / all.failures.requests as f64).ceil();
         let periods = minutes
             .chunks(length as usize)
@@ -117,8 +119,9 @@ impl Baseline {
     /// Lowers a baseline error rate that was recorded during an outage, once the recent `minutes`
     /// show recovery. Returns whether the baseline changed.
     ///
-    /// Overload errors disappear while both releases share the traffic, and return afterward. The
-    /// baseline therefore can't drop below the pre-rollout median until `has_all_requests` is set.
+    /// An overloaded service may only appear to recover: its errors stop while two releases share
+    /// the traffic, then return at 100%. Until the canary has all traffic (`has_all_requests`), the
+    /// baseline therefore never drops below the pre-rollout median.
     pub(super) fn discard_outage(
         &mut self,
         minutes: Tally,
@@ -145,9 +148,9 @@ impl Baseline {
 
     /// Returns the latency in `table`, normalized to the initial sample's request mix.
     ///
-    /// This keeps extra traffic to a slow method from looking like a regression. If the initial
-    /// sample was slower than the baseline, say because of a few long exports, it's scaled to
-    /// match.
+    /// This keeps extra traffic to a slow method from looking like a regression. The initial sample
+    /// may have been slower than the baseline, for example because of a few long exports. In that
+    /// case, the result is scaled down by the same factor.
     pub(super) fn weighted_latency(&self, table: &Table, settings: &Settings) -> Tally {
         let methods = latencies(table).filter(|(method, _)| !settings.ignores(method));
         // A bake that starts at a large share has no initial sample to normalize against.

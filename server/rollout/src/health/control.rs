@@ -14,16 +14,18 @@ use crate::step::{MINUTE, SETTLING};
 /// Threshold for the control's non-success rate, relative to the canary's.
 const CONTROL_FAULT_THRESHOLD: Threshold = Threshold::new(1.5, 0.01);
 
-/// Highest control fault rate that the canary's missing response features can outweigh.
+/// Once the control's fault rate reaches this level, it blocks a rollback no matter how many canary
+/// responses are missing features.
 ///
-/// The canary may have removed a feature on purpose, which must not trigger a rollback to a control
+/// The canary may have removed a feature on purpose. That must not trigger a rollback to a control
 /// with a high error rate.
 const OUTWEIGHED_FAULT_RATE_MAX: f64 = 0.05;
 
 /// Threshold for the service's non-success rate after a step back, relative to the rate before it.
 const STEP_BACK_FAULT_THRESHOLD: Threshold = Threshold::new(1.25, 0.01);
 
-/// Significance levels (Fisher's test) for blocking a step back and for undoing one.
+/// Significance levels for Fisher's test. The first applies when a worse control blocks a step
+/// back, and the second when a harmful step back is undone.
 const BLOCK_STEP_BACK_ALPHA: f64 = 0.2;
 const UNDO_STEP_BACK_ALPHA: f64 = 0.01;
 
@@ -51,14 +53,14 @@ struct ReleaseComparison {
 impl Health {
     /// Returns a finding if the control is worse than the canary.
     ///
-    /// When both releases have problems, they're weighed against each other:
+    /// When both releases have problems, these rules decide which release is worse:
     ///
     /// - The control's latency is ignored if `is_canary_failing`, since a slow response beats an
     ///   error.
-    /// - A low control error rate is ignored if the canary's `bad_response_rate` is higher, since
-    ///   those responses may be errors returned with status 200.
-    /// - The control's feature `loss` only counts if it affects more requests than the canary's
-    ///   problems do.
+    /// - A low control error rate is ignored if the canary's `bad_response_rate` is higher. Canary
+    ///   responses with missing features may be errors returned with status 200.
+    /// - A feature missing from the control's responses (`loss`) only counts if it affects a larger
+    ///   fraction of requests than the canary's problems do.
     pub(crate) fn worse_control(
         &self,
         context: &Context<'_>,
@@ -107,9 +109,10 @@ impl Health {
         (latency.control > threshold && is_sustained).then_some(Control::Slow { ms: latency })
     }
 
-    /// Checks whether stepping back increased the rate of unsuccessful requests.
+    /// Checks whether stepping back increased the service's rate of unsuccessful requests.
     ///
-    /// A direct comparison can miss this, since the canary may now receive very little traffic.
+    /// Comparing the control with the canary can miss such an increase, since the canary may now
+    /// receive very little traffic.
     fn step_back_regression(&self, context: &Context<'_>) -> Option<Control> {
         let before = self.state.before_step_back?;
         // Wait for a full minute of data, because errors can be bursty.
@@ -122,8 +125,9 @@ impl Health {
             periods.map(|period| period.unsuccessful[side].all).sum()
         });
 
-        // Cap the canary's rate at its level before the step back. Less traffic can't have made it
-        // worse, so a deteriorating canary is no reason to undo the step back.
+        // If the canary has gotten worse since the step back, receiving less traffic can't be the
+        // cause. Cap the canary's rate at `rate_before`, so that its extra errors don't undo the
+        // step back.
         let rate_before = before.mean()?;
         let Tally { total, requests } = last_minute.canary;
         let counted = last_minute.control + Tally::new(total.min(rate_before * requests), requests);
@@ -143,9 +147,9 @@ impl Health {
     /// The finding only clears after a full minute within the threshold. A control without traffic
     /// keeps its last known rate.
     pub(super) fn compare_control(&mut self, context: &Context<'_>) {
-        // Blocking a step back should take less evidence than triggering it, so use the looser
-        // `BLOCK_STEP_BACK_ALPHA` when the rollout may be about to step back. Once it has stepped
-        // back, the looser level would often let noise undo a correct decision.
+        // If the rollout may be about to step back, weak evidence of a worse control should be
+        // enough to stop it, so use the looser `BLOCK_STEP_BACK_ALPHA`. After a step back, use only
+        // `ALPHA`. With the looser level, noise would often undo a correct step back.
         let can_step_back = context.rollout.stepped_back_from.is_none()
             && self.assess_recent(context).classification > Classification::Skipped;
 
@@ -187,8 +191,8 @@ impl Health {
         let failed: Sides<Breakdown> =
             Sides::from_fn(|side| periods.clone().map(|period| &period.failed[side]).sum());
 
-        // Exclude the control's worst segment, so that one bad machine can't block the rollback of
-        // a bad canary.
+        // Exclude the control's worst instance or bucket set, so that one bad machine can't block
+        // the rollback of a bad canary.
         let [unsuccessful, failed] = [&all, &failed]
             .map(|sides| Sides::new(sides.canary.all, sides.control.without_worst()));
         let p_value = |sides: Sides<Tally>| {

@@ -15,8 +15,8 @@ use crate::sides::Side;
 use crate::statistics::tally::Tally;
 use crate::step::{DECAY, LONG_WINDOW};
 
-/// Minimum number of expected successes in a comparison, since smaller counts can halve by chance.
-/// Low-traffic services are averaged over enough intervals to reach it.
+/// A comparison must cover enough traffic to expect this many successes, since a smaller count
+/// could halve by chance. At low traffic, several intervals are averaged to reach this number.
 const EXPECTED_MIN: f64 = 10.0;
 
 /// Successful requests per interval.
@@ -29,7 +29,8 @@ pub(super) struct Successes {
     baseline: Tally,
     #[prost(message, required, tag = "2")]
     baseline_client_errors: Tally,
-    /// The last interval, or an average over enough intervals to expect [`EXPECTED_MIN`] successes.
+    /// Successes in the last interval. At low traffic, this is a moving average over enough
+    /// intervals to expect [`EXPECTED_MIN`] successes.
     #[prost(message, required, tag = "3")]
     recent: Tally,
 }

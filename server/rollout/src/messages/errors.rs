@@ -38,7 +38,7 @@ impl MessageFormatter<'_> {
                 let verb = match status {
                     Some(status) if *status < Status::ERROR => format!("returned {status} for"),
                     Some(status) => format!("failed with \"{status}\" on"),
-                    None => "was unsuccessful on".to_owned(),
+                    None => "returned a non-success status for".to_owned(),
                 };
                 format!(
                     "{name} {verb} {rate} of `{method}` requests ({count}), compared with \
@@ -98,7 +98,8 @@ impl MessageFormatter<'_> {
                 upper_bound,
                 limit,
             } => format!(
-                "{}. The true rate could be as high as {}; the bake passes once that is below {}",
+                "{}. The true rate could be as high as {}; the bake passes once this upper bound \
+                 is below {}",
                 self.format_error_rates(*rates),
                 percent(*upper_bound),
                 percent(*limit),

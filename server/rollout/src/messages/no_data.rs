@@ -52,8 +52,8 @@ impl MessageFormatter<'_> {
                 requests,
                 needed,
             } => format!(
-                "{name} failed {} on startup. The bake requires {needed} requests after the last \
-                 such error ({requests} so far)",
+                "{name} failed {} during startup. The bake requires {needed} requests after the \
+                 last such error ({requests} so far)",
                 pluralize(failures, "request")
             ),
             NoData::TooFewIntervals => format!(

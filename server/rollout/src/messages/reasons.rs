@@ -50,8 +50,8 @@ fn format_clause(rollout: &Rollout, clause: &Clause) -> String {
         }
         Clause::Recovered => format!("the service has been healthy for {settling}"),
         Clause::Trial => {
-            "the control has lost capacity, so the rollout returns to its first step to test it \
-             before rolling back"
+            "the control has lost capacity, so the rollout is returning to its first step to test \
+             the control before rolling back"
                 .into()
         }
         Clause::StepBackUndone => "the step back was undone, and rolling back may be unsafe".into(),

@@ -80,7 +80,7 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
             .map(|result| format!("During the bake, {}", result.message)),
     );
     sentences.push(if compared.is_empty() {
-        "The content of responses wasn't checked".to_owned()
+        "Response content wasn't checked".to_owned()
     } else {
         "Response values weren't checked".to_owned()
     });
@@ -88,8 +88,9 @@ pub(crate) fn describe_completion(rollout: &Rollout, services: &[Analysis]) -> S
     let has_metrics = services
         .iter()
         .any(|service| service.metrics.has_endpoints());
-    // Only list skipped signals. Any other signal that didn't pass was overridden because the
-    // control was worse, which the rollback warning already covers.
+    // List only skipped signals under "No data". A failed or inconclusive signal can only get here
+    // if the rollout continued because the control was worse, and the rollback warning above covers
+    // that case.
     unknown.retain(|signal| {
         let mut results = bakes.iter().flat_map(|bake| &bake.signals);
         results

@@ -9,8 +9,9 @@ use super::Metrics;
 use crate::interval::groups;
 use crate::sides::{Side, Sides};
 
-/// A release's unreported traffic may reach `FACTOR` times its share, plus `MARGIN`. This allows
-/// for DNS callers, which send no reports and only follow the weights roughly.
+/// Unreported traffic counts as bypassing the weights once it exceeds `FACTOR` times the release's
+/// share, plus `MARGIN`. The slack allows for DNS callers, which send no reports and only follow
+/// the weights roughly.
 const FACTOR: f64 = 2.0;
 const MARGIN: f64 = 0.05;
 
@@ -46,8 +47,9 @@ impl Metrics {
         let seconds = Sides::from_fn(|side| {
             minute[side].seconds * self.extrapolation_factor(side) / self.ready[side] as f64
         });
-        // Uneven coverage means that scrapes failed or one release has no request metrics, so the
-        // counts wouldn't reflect the real split.
+        // Give up if one release's scrapes cover much less time than the other's. Its scrapes
+        // failed or it has no request metrics, so the counts wouldn't reflect the real traffic
+        // split.
         if !(1.0 / COVERAGE_FACTOR..COVERAGE_FACTOR).contains(&(seconds.canary / seconds.control)) {
             return None;
         }

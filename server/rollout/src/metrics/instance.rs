@@ -14,13 +14,14 @@ use trimtab_load::window::Window;
 use crate::sides::Side;
 use crate::step::{LONG_WINDOW, MINUTE};
 
-/// Number of consecutive scrapes with decreased counters to discard before assuming a restart.
+/// Maximum number of consecutive scrapes to discard before assuming that the instance restarted.
 ///
-/// Such scrapes may come from another worker process, whose counters aren't comparable.
+/// A scrape is discarded if its counters decreased, because it may come from another worker process
+/// with separate counters.
 const CONSECUTIVE_DISCARDS_MAX: u32 = 2;
 
-/// Number of discarded scrapes per window above which an instance is assumed to run several workers
-/// on one port.
+/// If more than this many scrapes in the window were discarded, the instance is assumed to run
+/// several workers on one port.
 const DISCARDS_PER_WINDOW_MAX: u32 = 10;
 
 /// Consecutive scrape failures after which an instance counts as unreadable.
@@ -53,8 +54,8 @@ pub(super) struct InstanceScrapes {
     current: IntervalScrapes,
     /// Requests served during the interval in progress.
     requests: Table,
-    /// This instance's share of the requests that callers reported since the last accepted scrape.
-    /// Used if the instance exports no request metrics.
+    /// Estimated requests to this instance since the last accepted scrape, based on callers'
+    /// reports. Used if the instance exports no request metrics.
     reported_requests: f64,
 }
 
@@ -166,9 +167,11 @@ impl InstanceScrapes {
         self.reported_requests = 0.0;
     }
 
-    /// Completes an interval and returns the traffic that the instance served, which is empty if
-    /// its request counts are missing or unreliable. `reported_requests` is the instance's share of
-    /// the requests that callers reported during the interval.
+    /// Completes an interval and returns the traffic that the instance served. The result is empty
+    /// if the instance's request counts are missing or unreliable.
+    ///
+    /// `reported_requests` estimates the instance's requests during the interval, based on callers'
+    /// reports.
     pub(super) fn end_interval(&mut self, reported_requests: f64) -> ServedTraffic {
         self.reported_requests += reported_requests;
         let served = ServedTraffic {

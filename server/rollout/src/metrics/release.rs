@@ -10,7 +10,7 @@ use super::instance::{InstanceScrapes, IntervalScrapes};
 use crate::finding::{MetricsGap, NoData, ScrapeFailure};
 use crate::step::{LONG_WINDOW, MINUTE};
 
-/// Ratio of JIT compilation time to CPU time above which a JVM is still warming up.
+/// A JVM counts as warming up while its JIT compilation time exceeds this fraction of its CPU time.
 const COMPILER_FRACTION_MAX: f64 = 0.1;
 
 #[derive(Debug, Default)]

@@ -1,5 +1,5 @@
-//! Tracks the evidence and step totals for one fault count: overall, per method or per response
-//! feature.
+//! Tracks the statistical evidence and step totals for one fault rate. The rate may cover all
+//! requests, one method or one response feature.
 
 use prost::Message;
 use trimtab_load::rate::significantly_exceeds;
@@ -15,7 +15,7 @@ use crate::step::Phase;
 /// Significance level for one-off comparisons of totals.
 const ALPHA: f64 = 0.001;
 
-/// Average canary requests per interval below which a method counts as rare.
+/// A method counts as rare if the canary averages fewer than this many requests to it per interval.
 const RARE_REQUESTS: f64 = 2.0;
 
 #[derive(Clone, PartialEq, Message)]
@@ -24,7 +24,7 @@ pub(super) struct Count {
     pub(super) test: SequentialTest,
     #[prost(message, required, tag = "2")]
     pub(super) step: Totals,
-    /// The canary's faults across all steps, on which the evidence is based.
+    /// The canary's faults across all steps, which is the period that the sequential test covers.
     #[prost(message, required, tag = "3")]
     pub(super) all_steps: Tally,
 }
@@ -36,8 +36,8 @@ pub(super) struct Totals {
     pub(super) canary: Breakdown,
     #[prost(message, required, tag = "2")]
     pub(super) control: Tally,
-    /// The number of canary faults that the threshold allows. Excludes intervals before the
-    /// control's first request, which have no threshold.
+    /// The number of canary faults that the threshold allows. The threshold is derived from the
+    /// control, so intervals before the control's first request are excluded.
     #[prost(message, required, tag = "3")]
     tolerated: Tally,
 }
@@ -72,9 +72,9 @@ impl Count {
 
     /// Returns whether this is a rare method whose step totals show a regression.
     ///
-    /// Rare methods have too little traffic for the sequential test, so their totals are compared
-    /// at each multiple of the bake duration. This would be unsafe for busy methods, where a single
-    /// burst of errors could decide the result.
+    /// Rare methods have too little traffic for the sequential test. Instead, their totals are
+    /// compared each time a full bake duration elapses. Busy methods aren't checked this way,
+    /// because a single burst of errors could decide the result.
     pub(super) fn is_rare_and_worse(&self, context: &Context<'_>) -> bool {
         let clock = context.clock;
         let step = context.step;
@@ -133,8 +133,8 @@ impl Totals {
             && rest.to_rate().p_value_above(control.to_rate()) < ALPHA
     }
 
-    /// Returns whether the canary is significantly worse than the control, with an upper confidence
-    /// bound above the threshold.
+    /// Returns whether the canary is significantly worse than the control and could be above the
+    /// threshold, judging by the upper confidence bound on its rate.
     pub(super) fn may_exceed_threshold(&self) -> bool {
         let canary = self.canary.without_outlier();
         self.threshold()

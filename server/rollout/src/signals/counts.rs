@@ -36,17 +36,19 @@ use crate::step::{DECAY, MINUTE, Phase};
 /// often, so they must stay small.
 const STORED_MAX: usize = 3;
 
-/// Requests per interval below which the weights estimate the traffic split better than the counts.
+/// If an interval has fewer requests than this, the traffic split is estimated from the route's
+/// weights. The observed request counts would be too noisy.
 const FEW_REQUESTS: u64 = 20;
 
-/// Stand-in request count used when the split comes from the weights. It's large enough that
-/// excluding a segment doesn't change the ratio.
+/// A made-up request total, used to express the route's weights as request counts. It's so large
+/// that subtracting one segment's real requests doesn't change the ratio.
 const NOMINAL_REQUESTS: f64 = 1e9;
 
-/// Evidence level above which every increase is checkpointed immediately.
+/// Once the evidence exceeds this level, every further increase is checkpointed immediately.
 const STORED_EVIDENCE_MIN: f64 = 0.5;
 
-/// Shares of the false rollback budget for the overall test and for all per-method tests combined.
+/// A signal's fractions of the allowed false rollback probability. `all` goes to the overall test,
+/// and `methods` is divided among the per-method tests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Weights {
     pub(super) all: f64,
@@ -166,8 +168,9 @@ impl Counts {
             let mut faults = sample.faults(self.fault, ready.len() > 1, is_ignored);
             self.outliers[side].record(&faults, sample.unattributed_requests(), ready);
 
-            // Count requests when they start. After a shift, errors are reported right away, but
-            // successful streams only when they complete.
+            // Add the change in in-flight requests, so that requests count when they start. Errors
+            // are reported immediately, but successful streams are only reported on completion,
+            // which would skew the rate after a shift.
             faults.all.requests =
                 (faults.all.requests + sample.opened.round()).max(faults.all.total);
             faults
@@ -222,8 +225,8 @@ impl Counts {
         }
     }
 
-    /// Returns the ratio in which identical releases would be expected to split the interval's
-    /// faults.
+    /// Returns how the interval's faults would be split between canary and control if the releases
+    /// were identical. The two values express a ratio.
     ///
     /// Both values are 0 if the interval shouldn't count as evidence.
     fn expected_split(
@@ -232,8 +235,8 @@ impl Counts {
         interval: &Interval,
         requests: Sides<f64>,
     ) -> Sides<f64> {
-        // After the bake, load alone can cause some canary errors, but is unlikely to fail most
-        // requests. Only collect evidence if the last minute's fault rate is above 50%.
+        // After the bake, the canary's higher load can cause some errors, but is unlikely to make
+        // most requests fail. Only collect evidence if the last minute's fault rate is above 50%.
         if context.step.phase > Phase::Bake
             && self.last_minute_totals().canary.all.mean() <= Some(0.5)
         {
@@ -255,8 +258,8 @@ impl Counts {
     fn record_methods(&mut self, context: &Context<'_>, interval: &Interval) {
         let tables = interval.sides.as_ref().map(|sample| &sample.table);
 
-        // Methods aren't reported per instance, so the only way to exclude one instance's faults is
-        // to skip the whole interval.
+        // Cold-start errors and an outlier instance's faults must be excluded. Per-method counts
+        // aren't broken down by instance, so the only way to do that is to skip the whole interval.
         let is_skipped = interval.sides.canary.cold_start_failures > 0
             || self.outliers.canary.candidates().next().is_some();
         let requests = self.expected_split(
@@ -296,7 +299,8 @@ impl Counts {
         }
     }
 
-    /// Returns the strongest evidence, and its method if it comes from a per-method test.
+    /// Returns the strongest evidence from any test. If that test covers a single method, also
+    /// returns the method's name.
     fn evidence(&self, context: &Context<'_>) -> (f64, Option<&str>) {
         let mut strongest = self.weights.all * self.state.all.test.evidence();
         let mut strongest_method = None;

@@ -26,8 +26,9 @@ use crate::statistics::sign_test;
 use crate::statistics::tally::{Breakdown, Tally, instance_segment};
 use crate::step::{LONG_WINDOW, Phase};
 
-/// Minimum threshold ratio outside the bake. It's lenient because the canary is cold before the
-/// bake, and more heavily loaded than the control after it.
+/// Outside the bake, the latency threshold is at least this many times the control's latency.
+/// Earlier steps have a cold canary, and later steps put more load on the canary than on the
+/// control.
 const RATIO_OUTSIDE_BAKE: f64 = 10.0;
 
 /// Minimum threshold ratio for pre-bake steps with a share of 25% or more.
@@ -39,9 +40,10 @@ const SLOW_INSTANCE_ALPHA: f64 = 1e-3;
 /// Multiplier on the threshold ratio for percentiles and individual methods, which are noisier.
 const DETAIL_FACTOR: f64 = 1.25;
 
-/// Body transfer time counts toward a method's latency if the control averages less than this.
+/// A method's latency includes the time to transfer the response body, but only if the control's
+/// mean transfer time is below this limit.
 ///
-/// Slower bodies are streams or downloads, whose duration depends on the caller.
+/// Longer transfers are streams or downloads, whose duration depends on the caller.
 const BODY_MS_MAX: f64 = 100.0;
 
 #[derive(Debug)]
@@ -89,13 +91,12 @@ impl Comparison for Latency {
 
         let outlier = self.slow_instance(context);
         self.exclude_worst_instance(&mut comparison, outlier.clone());
-        // Methods and percentiles aren't reported per instance, so a slow instance can't be
-        // excluded from them. While any instance is slow, their result can be no worse than
-        // inconclusive.
+        // Per-method latencies and percentiles aren't broken down by instance, so a slow instance
+        // can't be excluded. While any instance is slow, cap those comparisons at inconclusive.
         detail.caveat = outlier.map(|outlier| (Classification::Inconclusive, outlier));
 
         let mut comparisons = vec![comparison];
-        // Percentiles cover all methods, so they're unusable if the plan ignores any.
+        // Percentiles cover all methods, so skip them if the plan ignores any method.
         if self.settings.ignored_methods.is_empty() {
             let means = || {
                 self.step
@@ -323,9 +324,11 @@ impl StepWindows {
     }
 }
 
-/// Returns the canary's extra CPU milliseconds per request while its JVM is compiling.
+/// Returns how much more CPU time per request the canary uses than the control, in milliseconds.
+/// Returns `None` unless the canary's JVM is still compiling.
 ///
-/// This is the most latency that compilation can explain, so it's added to the threshold.
+/// Compilation can explain at most this much extra latency, so the value is added to the latency
+/// threshold.
 fn compile_ms(context: &Context<'_>) -> Option<f64> {
     if !context.metrics.canary.is_compiling() {
         return None;

@@ -26,8 +26,9 @@ pub(crate) type ObserveFn =
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Schedule {
     Always,
-    /// Only at the end of the bake. At smaller shares, background work inflates the cost per
-    /// request, and a new process needs a few minutes to fill its caches and pools.
+    /// Only at the end of the bake, because earlier measurements would be misleading. At small
+    /// shares, background work inflates the cost per request. A new process also needs a few
+    /// minutes to fill its caches and pools.
     AtEndOfBake,
 }
 
@@ -111,8 +112,8 @@ impl Assessor {
 
     /// Builds the signal's assessment from its most severe comparison.
     ///
-    /// If `blocker` is set, the signal is skipped for that reason, unless a comparison is
-    /// inconclusive or worse.
+    /// `blocker` is a reason to skip the signal. It's ignored if any comparison is inconclusive or
+    /// worse.
     pub(super) fn assess(
         &self,
         mut comparisons: Vec<MeanComparison>,

@@ -24,7 +24,7 @@ pub fn check_options(plan: &Plan) -> Result<(), Invalid> {
     for (field, entries) in [("threshold", &plan.thresholds), ("ignore", &plan.ignore)] {
         if entries.len() > OPTIONS_MAX {
             let count = entries.len();
-            let rule = format!("must be at most {OPTIONS_MAX}");
+            let rule = format!("must have at most {OPTIONS_MAX} entries");
             return Err(Invalid::new(field, format_args!("{count} entries"), rule));
         }
     }
@@ -159,8 +159,9 @@ impl Signal {
     /// Returns the plan's settings for this signal, skipping entries that [`check_options`]
     /// rejects.
     pub(crate) fn settings(&self, plan: &Plan) -> Settings {
-        // `success-rate` counts errors too, so it would fail on errors that the plan explicitly
-        // allows. To prevent that, it inherits the options for `error-rate`.
+        // `success-rate` inherits the options for `error-rate`. Errors also count as unsuccessful
+        // requests, so `success-rate` would otherwise fail on errors that the plan explicitly
+        // allows.
         let applies =
             |name: &str| name == self.name || (name == ERROR_RATE && self.name == SUCCESS_RATE);
         let overrides = plan

@@ -21,7 +21,8 @@ const REQUESTS_MIN: u64 = 20;
 /// Minimum ratio of canary traffic to control traffic, after adjusting for their weights.
 const SERVED_MIN: f64 = 0.8;
 
-/// Expected request count above which the totals start to decay. Smaller samples are too noisy.
+/// The traffic totals only start to decay once the canary's expected request count exceeds this.
+/// Decaying sooner would leave a sample that is too small and noisy.
 const EXPECTED_MIN: f64 = 500.0;
 
 /// Decaying traffic totals for this step.
@@ -29,16 +30,19 @@ const EXPECTED_MIN: f64 = 500.0;
 /// Sticky requests are excluded because a single user can dominate them.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Requests {
-    /// Requests that the canary served (`total`) and that its share predicts (`requests`).
+    /// The canary's actual request count (`total`), and the count expected from its share
+    /// (`requests`).
     #[prost(message, required, tag = "1")]
     served: Tally,
-    /// Expected canary request count at [`SERVED_MIN`] of its share.
+    /// How many requests the canary would be expected to serve if it received only [`SERVED_MIN`]
+    /// of its share.
     #[prost(double, tag = "2")]
     minimum: f64,
     /// Variance of the count in `minimum`.
     #[prost(double, tag = "3")]
     variance: f64,
-    /// Intervals in which the canary fell short since it came under suspicion.
+    /// Number of intervals in which the canary served significantly less than `minimum`. Reset when
+    /// the shortfall clears.
     #[prost(uint32, tag = "4")]
     shortfall_intervals: u32,
     /// The value of `served` at the last shortfall, or `None` if the canary isn't suspected.
@@ -133,8 +137,9 @@ impl Requests {
             self.shortfall_intervals += 1;
             self.shortfall = Some(self.served);
         } else if surplus > noise || self.shortfall_intervals < SETTLING {
-            // A brief shortfall clears once traffic is back within the noise, but a sustained one
-            // requires a significant surplus.
+            // A brief shortfall clears as soon as the canary's traffic is no longer significantly
+            // below the minimum. After a sustained shortfall, the traffic must be significantly
+            // above the minimum.
             self.shortfall_intervals = 0;
             self.shortfall = None;
         }
@@ -172,9 +177,9 @@ fn assess_missing_traffic(context: &Context<'_>) -> Option<Assessment> {
         return Some(Assessment::new(Classification::Skipped, NoData::NoTraffic));
     }
 
-    // If the service has never had traffic, waiting won't help. A suspected canary is held after
-    // `SETTLING` intervals, so start suspecting it early enough for the hold to come at
-    // `LONG_WINDOW`.
+    // If the service has never had traffic, waiting won't help, so the rollout should be held after
+    // `LONG_WINDOW` intervals. `Suspected` turns into a hold after `SETTLING` intervals, so report
+    // it that much earlier.
     let classification = if clock.idle_intervals > LONG_WINDOW - SETTLING {
         Classification::Suspected
     } else {
@@ -188,8 +193,8 @@ fn assess_missing_traffic(context: &Context<'_>) -> Option<Assessment> {
 
 /// Skips the signal if the canary's request counts come from unreliable scrapes.
 ///
-/// With several workers on one port, each scrape only sees one worker's requests. Counters that are
-/// summed across workers drop when one crashes.
+/// This can happen when several workers share a port. Either each scrape sees only one worker's
+/// requests, or the counters are summed across workers and drop when a worker crashes.
 fn assess_unusable_counts(context: &Context<'_>) -> Option<Assessment> {
     let is_unusable = context.origin == Origin::Instances && context.metrics.canary.is_unusable;
     is_unusable.then(|| {

@@ -18,8 +18,8 @@ use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::tally::Tally;
 
-/// Maximum ratio between the releases' per-instance loads for a CPU comparison. Background work
-/// skews CPU time per request when the loads differ.
+/// CPU time is only compared if the releases' per-instance loads are within this factor of each
+/// other. At different loads, background work skews the CPU time per request.
 const LOAD_FACTOR: f64 = 1.5;
 
 /// Gauges that are checked for leaks.
@@ -89,10 +89,10 @@ pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> O
     })])
 }
 
-/// Samples outgoing requests per request served, and their error rate.
+/// Measures the number of outgoing requests per request served, and the outgoing error rate.
 ///
-/// Load reports are used alongside instance metrics, which may only cover database traffic. The
-/// default margin allows for one extra outgoing request caused by a cold cache.
+/// Instance metrics may only cover database traffic, so load reports are used as well. The default
+/// margin allows for one extra outgoing request caused by a cold cache.
 pub(super) fn outgoing_requests(
     context: &Context<'_>,
     interval: &Interval,

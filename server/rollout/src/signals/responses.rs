@@ -1,8 +1,8 @@
 //! The `responses` signal, which catches incorrect responses that have a success status.
 //!
-//! Callers learn which features the control's responses almost always include, and report any that
-//! are missing from sampled responses. Each combination of method, status and feature then goes
-//! through the same sequential test as the error rate.
+//! Callers learn which features, such as headers and body fields, almost always appear in the
+//! control's responses. They then sample responses and report missing features. Each combination of
+//! method, status and feature goes through the same sequential test as the error rate.
 
 mod findings;
 
@@ -31,14 +31,14 @@ use crate::step::{MINUTE, Phase};
 const KINDS_MAX: usize = COMBINED_METHODS_MAX;
 const FEATURES_MAX: usize = 32;
 
-/// Maximum number of sample rows buffered for one release while waiting for the other.
+/// Maximum number of sample rows buffered for one release while the other release has no samples.
 const PENDING_MAX: usize = 256;
 
 /// Maximum number of features, and of segments per feature, in a checkpoint. Checkpoints are
 /// written often, so they must stay small.
 const STORED_MAX: usize = 3;
 
-/// Evidence level above which every increase is checkpointed immediately.
+/// Once the evidence exceeds this level, every further increase is checkpointed immediately.
 const STORED_EVIDENCE_MIN: f64 = 0.5;
 
 /// Threshold for how much more often the control may omit a feature than the canary.
@@ -46,10 +46,11 @@ const STORED_EVIDENCE_MIN: f64 = 0.5;
 /// The margin is wide because a healthy control may sometimes omit what the canary always sends.
 const CONTROL_MISSING_THRESHOLD: Threshold = Threshold::new(1.5, 0.25);
 
-/// Minimum number of samples missing a feature. With fewer, the feature may just be optional.
+/// A feature must be missing from at least this many samples to count as mostly missing. Fewer
+/// omissions may just mean that the feature is optional.
 const MISSING_MIN: f64 = 4.0;
 
-/// Per-interval decay factor that gives a sum a memory of about a minute.
+/// Per-interval decay factor. A sum that decays at this rate mostly reflects the last minute.
 const RECENT_DECAY: f64 = 1.0 - 1.0 / MINUTE as f64;
 
 #[derive(Debug)]
@@ -69,8 +70,9 @@ pub(super) struct Responses {
 struct Kind {
     /// Samples buffered until both releases have at least one.
     pending: Sides<Samples>,
-    /// The count for a header that has never been missing. It's cloned the first time a header goes
-    /// missing, so that the header's count includes the earlier samples.
+    /// The starting state for a newly tracked header, with every sample so far recorded as having
+    /// the header. Headers are only tracked once they first go missing, so cloning this accounts
+    /// for the earlier samples.
     never_missing: Count,
     /// Like `never_missing`, but for body fields.
     never_missing_field: Count,
@@ -100,9 +102,11 @@ struct State {
     step: StepTotals,
     #[prost(message, repeated, tag = "2")]
     features: Vec<StoredFeature>,
-    /// Features missing from the control, saved so that a new leader doesn't roll back to a broken
-    /// control before it has samples. The list is normally empty, and isn't truncated because the
-    /// decision depends on its total.
+    /// Features missing from the control's responses. A new leader has no samples yet, and needs
+    /// this list to avoid rolling back to a broken control.
+    ///
+    /// The list is normally empty. It's never truncated, because the decision depends on the total
+    /// traffic affected.
     #[prost(message, repeated, tag = "3")]
     missing_in_control: Vec<MissingFeature>,
 }
@@ -231,7 +235,8 @@ impl Responses {
                 Status::from_number(missing_feature.status),
             );
             let kind = kinds.entry(key).or_insert_with(Kind::new);
-            // The feature needs a count, or it would never be reevaluated and couldn't recover.
+            // Only entries in `features` are reevaluated. Add one, or the feature would count as
+            // missing from the control forever.
             let count = kind.features.entry(missing_feature.name.clone());
             count.or_insert_with(|| kind.never_missing.clone());
             kind.recent.insert(
@@ -382,8 +387,8 @@ impl Responses {
 
 /// Returns whether the step should wait for more samples of a feature.
 fn may_be_missing(context: &Context<'_>, count: &Count) -> bool {
-    // Even with too few samples for significance, a bake must not pass while most of them lack the
-    // feature.
+    // A bake must not pass while most canary samples lack the feature, even if there are too few
+    // samples for statistical significance.
     let canary = count.step.canary.without_outlier();
     let is_mostly_missing = canary.total >= MISSING_MIN
         && count

@@ -20,18 +20,20 @@ use crate::interval::Interval;
 use crate::sides::{Side, Sides};
 use crate::step::{self, LONG_WINDOW, Phase};
 
-/// Exits of different instances within this time of the first count as one event.
+/// An event starts with one instance's exit, and includes any other instances that exit within this
+/// time.
 const EVENT_WINDOW: Duration = Duration::from_secs(30);
 
 /// The alternative hypothesis: canary instances exit this many times as often as the control's.
 const ALTERNATIVE_RATIO: f64 = 20.0;
 
-/// Lower bound on the canary's expected share of events. Instance counts alone would understate it,
-/// because one event can cover many instances of a large control.
+/// Lower bound on the canary's expected share of restart events. The share is estimated from
+/// instance counts, which makes it too low when the control is large: many control instances can
+/// exit in a single event.
 const EVENT_FRACTION_MIN: f64 = 0.25;
 
-/// The step waits if the canary has at least this many events, and exceeds the expected count by
-/// more than this factor.
+/// The step waits if the canary has at least this many restart events, and also more than this many
+/// times the expected number.
 const EVENTS_MIN: i32 = 3;
 
 #[derive(Debug)]
@@ -98,7 +100,8 @@ impl Comparison for Restarts {
         } else if !is_excessive {
             Classification::Pass
         } else if context.step.phase == Phase::FullTraffic {
-            // At 100%, failing only causes a step back, so weaker evidence is enough.
+            // At 100%, a failed signal causes a step back rather than a rollback, so weaker
+            // evidence is enough.
             Classification::WorseCount
         } else if is_one_instance {
             Classification::Suspected
@@ -133,7 +136,8 @@ fn count_events(restarts: &[&Restart]) -> i32 {
     events
 }
 
-/// Caps the worst instance's restarts at the runner-up's count, in case its machine is faulty.
+/// Returns `restarts` with the worst instance limited to as many restarts as the second-worst
+/// instance. The extra restarts may come from a faulty machine rather than the release.
 fn without_outlier<'a>(restarts: &[&'a Restart]) -> Vec<&'a Restart> {
     let mut counts = count_by_instance(restarts);
     let mut sorted: Vec<usize> = counts.values().copied().collect();

@@ -53,7 +53,7 @@ pub(super) struct Rule {
     pub(super) age_limit: u32,
     /// Extra tolerance added to the threshold. Ignored if `must_not_fall` is set.
     pub(super) allowance: f64,
-    /// A cap on the classification's severity, and the reason for it.
+    /// The most severe classification that this mean can receive, and the reason for that limit.
     pub(super) caveat: Option<(Classification, Caveat)>,
 }
 
@@ -92,7 +92,8 @@ pub(super) trait Measurements {
 
 /// A sliding window of observations of one mean.
 ///
-/// Each observation spans as many intervals as it takes for both releases to receive traffic.
+/// An observation normally covers one interval. At low traffic, it's extended until both releases
+/// have received a request.
 #[derive(Debug, Default)]
 pub(super) struct Series {
     /// Accumulates intervals until both releases have received traffic.
@@ -103,8 +104,8 @@ pub(super) struct Series {
 
 /// Both releases' tallies for the same period, scaled to the same request count.
 ///
-/// The scaling ensures that a sum of observations weights each period and method equally for both
-/// releases.
+/// When observations are summed, each period and method then has the same influence on the canary's
+/// mean as on the control's.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Observation {
     all: Sides<Tally>,
@@ -116,7 +117,7 @@ pub(super) struct Observation {
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {
     series: &'a Series,
-    /// The current interval, counted from the first that this leader observed in the step.
+    /// The current interval's number. Counting starts when this leader begins observing the step.
     now: u32,
     without: Option<Segment>,
 }
@@ -163,8 +164,8 @@ impl Rule {
         };
 
         if let Some((highest, reason)) = &self.caveat {
-            // Missing series read as 0, so two zeros must not count as a pass when the caveat says
-            // to skip the comparison.
+            // Missing series read as 0, so two zeros may mean that there is no data. If the
+            // caveat's classification is `Skipped`, skip the comparison instead of passing it.
             let has_no_data = values == Sides::default() && *highest == Classification::Skipped;
             if exceeds_threshold && classification >= *highest || has_no_data {
                 classification = *highest;
@@ -376,8 +377,8 @@ impl Observation {
         let add = |sum: &mut Sides<Tally>, more: Sides<Tally>| {
             *sum = Sides::from_fn(|side| sum[side] + more[side]);
         };
-        // A new bucket set has contributed nothing so far, so the sum without it starts at the full
-        // sum.
+        // `without[set]` is the sum excluding that bucket set. A set seen for the first time has
+        // nothing to exclude yet, so its entry starts as a copy of `all`.
         for segment in other.without.keys() {
             self.without.entry(*segment).or_insert(self.all);
         }

@@ -40,8 +40,9 @@ pub(super) fn in_flight(
         .as_ref()
         .map(|sample| sample.load.time_in_flight.as_secs_f64() / seconds);
 
-    // Scale by the ratio of the weights, or by the observed traffic ratio if that is higher, since
-    // a sticky user can push the canary above its share.
+    // Scale the control's count to the canary's traffic level, using the ratio of their weights. A
+    // sticky user can push the canary above its share, so use the observed traffic ratio if it's
+    // higher.
     let share = context.step.fraction();
     let requests = context.requests.map(|requests| requests as f64);
     let scale = (share / (1.0 - share)).max(requests.canary / requests.control.max(1.0));
@@ -81,8 +82,8 @@ pub(super) fn size(
         .map(|(name, _)| name)
         .filter(|method| !settings.ignores(method))
         .collect();
-    // The table merges rare methods into "other", whereas response samples keep every method's
-    // name. Any newly compressed method could therefore be part of the "other" row.
+    // If any method is newly compressed, treat the "other" row as compressed too. Response samples
+    // name every method, but the table may have merged that method into "other".
     let is_compressed = |method: &str| {
         let mut compressed = interval.newly_compressed.iter();
         compressed.any(|name| name == method || method == OTHER)

@@ -6,11 +6,11 @@ use trimtab_load::rate::significantly_exceeds;
 use crate::statistics::tally::Tally;
 use crate::step::{DECAY, MINUTE};
 
-/// Sample size above which old requests start to decay. This keeps a low-traffic service's rate
-/// from depending on its last few requests.
+/// Older requests only start to lose weight once the sample has more than this many requests. This
+/// keeps a low-traffic service's rate from depending on its last few requests.
 const REQUESTS_MIN: f64 = 1_000.0;
 
-/// Number of faults by which an interval may exceed the outage rate before it's down-weighted.
+/// An interval's weight is only reduced if it has this many more faults than `outage_rate` allows.
 const FAULT_ALLOWANCE: f64 = 3.0;
 
 #[derive(Clone, PartialEq, Message)]
@@ -18,8 +18,9 @@ pub(super) struct ControlRate {
     /// Exponentially weighted fault tally.
     #[prost(message, required, tag = "1")]
     recent: Tally,
-    /// Tally of the latest consecutive intervals whose fault rate is so far below `recent` that
-    /// `recent` probably reflects a past outage. Empty if there are no such intervals.
+    /// Faults since the control appeared to recover from an outage. This covers the latest run of
+    /// intervals with a fault rate far below the rate in `recent`, and is empty if there is no such
+    /// run.
     #[prost(message, required, tag = "2")]
     recovered: Tally,
     /// The number of intervals in `recovered`.
@@ -70,8 +71,9 @@ impl ControlRate {
 
     /// Returns the rate to compare the canary against for this interval.
     ///
-    /// This is the normal rate, unless the control exceeds it by about two standard deviations. An
-    /// outage like that affects the canary too, so the interval's own rate is used instead.
+    /// This is usually the control's normal rate. If the control's faults are about two standard
+    /// deviations above normal, an outage is probably affecting the canary too. In that case, the
+    /// control's rate in this interval is used instead.
     pub(super) fn rate_during(&self, interval: Tally) -> Option<f64> {
         let expected = self.baseline()? * interval.requests;
         if interval.total > expected + 2.0 * (expected + 1.0).sqrt() {

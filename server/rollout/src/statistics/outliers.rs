@@ -1,8 +1,8 @@
 //! Detects instances with far higher fault rates than their peers in the same release.
 //!
-//! Outliers are confirmed using only the intervals in which both the instance and its peers had
-//! traffic, weighted equally for both. This way, ejecting an instance during an outage doesn't make
-//! the remaining ones look faulty.
+//! During an outage, ejected instances stop accumulating faults, which could make the remaining
+//! instances look like outliers. An outlier is therefore confirmed using only intervals in which
+//! both the instance and its peers had traffic. Each interval has the same weight on both sides.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,12 @@ use trimtab_registry::name::InstanceId;
 use crate::statistics::tally::{Breakdown, SEGMENTS_MAX, Tally, instance_segment};
 use crate::step::{LONG_WINDOW, MINUTE, SETTLING};
 
-/// Minimum fault count for a candidate outlier. It's low because just a few more faults can trigger
-/// a rollback.
+/// Minimum fault count for a candidate outlier. Only a few more faults could trigger a rollback, so
+/// a faulty instance must be noticed early.
 const FAULTS_MIN: f64 = 4.0;
 
-/// Minimum ratio of the peers' traffic to an outlier's traffic for the outlier to be excluded.
+/// An outlier is only excluded if its peers' combined traffic is at least this fraction of the
+/// outlier's traffic.
 const PEER_TRAFFIC_RATIO_MIN: f64 = 0.25;
 
 /// A sliding window for each ready instance with recent faults.
@@ -115,8 +116,8 @@ impl Outliers {
         worst.copied().unwrap_or_default()
     }
 
-    /// Returns whether an instance's peers, which may have been ejected, carry enough traffic to
-    /// evaluate.
+    /// Returns whether an instance's peers have enough traffic to evaluate the release without that
+    /// instance. Ejected peers may have almost none.
     fn peers_have_traffic(&self, id: &InstanceId) -> bool {
         self.0.get(id).is_some_and(|window| {
             let PeerComparison { own, others } = sum(window.last(MINUTE / 4).copied());

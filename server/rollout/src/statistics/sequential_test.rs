@@ -1,17 +1,21 @@
 //! A sequential test for whether the canary has a higher fault rate than the control.
 //!
-//! The test runs two e-processes (testing by betting; Waudby-Smith and Ramdas, 2020). While the
-//! canary is within the threshold, neither one's wealth grows in expectation. By Ville's
+//! The test works by betting (Waudby-Smith and Ramdas, 2020). It starts with some *capital*, and
+//! bets in each interval that the canary exceeds the threshold. The resulting *wealth* measures the
+//! evidence. If the canary is within the threshold, the wealth isn't expected to grow. By Ville's
 //! inequality, the probability of ever reaching 100 times the initial capital is then at most 1%,
-//! no matter how often the result is checked. The evidence is the smaller of the two:
+//! no matter how often the result is checked.
+//!
+//! Two such betting processes (e-processes) run side by side, and the lower wealth is used:
 //!
 //! - The *count test* compares the canary's faults with the number allowed by the control's recent
 //!   rate. Its payoff is linear, which makes it robust to bursts within an interval.
 //! - The *conditional test* checks the canary's share of each interval's faults. It needs no rate
 //!   estimate, which makes it robust to outages that affect both releases.
 //!
-//! To keep a single instance or user from failing a release, the test is repeated without each
-//! segment that has had a fault. Each of these leave-one-out tests must show some evidence too.
+//! A single instance or user must not fail a release. For each segment (instance or bucket set)
+//! that has had a fault, the test is repeated with that segment left out. Each of these
+//! leave-one-out tests must show some evidence too.
 
 use std::collections::BTreeMap;
 
@@ -35,12 +39,14 @@ const FACTOR_MAX: f64 = 5.0;
 /// Cap on a bet's wealth, which keeps it finite and able to decrease again.
 const WEALTH_MAX: f64 = 1e12;
 
-/// Factor by which leave-one-out tests need less evidence. The overall test establishes
-/// significance, so they only have to show that one segment isn't the sole cause.
+/// A leave-one-out test's evidence is multiplied by this factor, so less evidence is needed. The
+/// overall test already establishes significance. Leave-one-out tests only have to show that one
+/// segment isn't the sole cause.
 const LEAVE_ONE_OUT_FACTOR: f64 = 20.0;
 
-/// Capital added per step and per interval, so that late regressions can still be detected. A
-/// one-hour rollout with five steps receives a total capital of 1.
+/// Capital added to each bet per step and per interval. Bets lose wealth while the canary is
+/// healthy, so they need new capital to detect a late regression. A one-hour rollout with five
+/// steps receives a total capital of 1.
 const STEP_CAPITAL: f64 = 0.1;
 const INTERVAL_CAPITAL: f64 = 1.0 / 1_440.0;
 
@@ -95,9 +101,9 @@ impl SequentialTest {
 
     /// Records an interval. Returns `None` until the control has received traffic.
     ///
-    /// `requests` is each release's traffic across all methods. It sets the expected split of
-    /// faults, even when only one release served a rare method. Pass zeros to collect no evidence
-    /// from the interval.
+    /// `requests` determines how faults are expected to split between the releases. It counts
+    /// traffic across all methods, so the split is known even if only one release served a rare
+    /// method. Pass zeros to collect no evidence from the interval.
     pub(crate) fn record(
         &mut self,
         threshold: Threshold,
@@ -132,8 +138,8 @@ impl SequentialTest {
         control: Tally,
         requests: Sides<f64>,
     ) {
-        // Create a segment's test on its first fault. It can start from the overall wealth, to
-        // which the segment hasn't contributed any faults yet.
+        // Create a segment's leave-one-out test when the segment has its first fault. The overall
+        // test contains no faults from that segment yet, so the new test can start as a copy.
         for (segment, _) in canary
             .segments
             .iter()

@@ -103,8 +103,9 @@ impl AddAssign for Tally {
 
 /// Saturating subtraction.
 ///
-/// Totals and segments are reported separately, so a segment can exceed its total. The result is
-/// then empty. It's also empty if only a rounding error remains, whose mean would be meaningless.
+/// A release's counts and its segments' counts are reported separately, so `other` can have more
+/// requests than `self`. The result is then an empty tally. A remainder that is only a rounding
+/// error also becomes empty, since its mean would be meaningless.
 impl Sub for Tally {
     type Output = Tally;
 

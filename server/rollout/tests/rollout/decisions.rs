@@ -23,7 +23,7 @@ fn healthy_release_completes_in_15_minutes() {
     let times: Vec<u32> = (0..5).map(|_| world.run_to_next_stage()).collect();
     assert_eq!(times, [61, 61, 61, 601, 121]);
     assert_eq!(world.stage(), "completed at 9000");
-    world.assert_message_contains("the canary passed error-rate, success-rate, restarts, latency, in-flight, response-size, traffic and service. The content of responses wasn't checked. To also compare CPU");
+    world.assert_message_contains("the canary passed error-rate, success-rate, restarts, latency, in-flight, response-size, traffic and service. Response content wasn't checked. To also compare CPU");
     assert_eq!(world.signal("traffic").metrics[0].canary, Some(30_000.0));
 }
 

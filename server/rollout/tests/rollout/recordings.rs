@@ -105,7 +105,7 @@ fn matches_rule(signal: &SignalResult, rule: &str) -> bool {
         "cpu" => is_over("CPU"),
         "outgoing failed" => is_over("failed outgoing"),
         "counter" => is_over("orders_total"),
-        "share" => signal.message.contains("but its share predicts"),
+        "share" => signal.message.contains("but should have served"),
         "scrape" => signal.message.contains("to scrape"),
         name => is_over(name),
     }

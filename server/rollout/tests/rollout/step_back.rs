@@ -384,7 +384,7 @@ fn if_held_rollback_does_not_overload_an_undersized_control() {
     });
     (0..5).for_each(|number| world.log.remove(&format!("v1-{number}"), None));
     assert_eq!(world.run_to_verdict(), "held at 2500");
-    world.assert_message_contains("could not handle a rollback");
+    world.assert_message_contains("would be unable to handle a rollback");
 }
 
 #[test]

@@ -107,8 +107,8 @@ struct Handler {
     address: Option<IpAddr>,
     components: Components,
     resolvers: Mutex<Resolvers>,
-    /// Held while building records. That takes milliseconds for a large service, so other threads
-    /// wait for the result instead of duplicating the work.
+    /// Ensures that only one thread builds records at a time. A large service takes milliseconds to
+    /// build, so other threads wait for the result instead of duplicating the work.
     build_lock: Mutex<()>,
 }
 
@@ -143,8 +143,8 @@ impl Handler {
         callers.subscribe(connection, service.clone());
         drop(resolvers);
 
-        // A change made just before the subscription didn't wait for the resolvers' ack. Reread the
-        // records to make sure that the response includes it.
+        // The service may have changed between the first read and the subscription. Such a change
+        // doesn't wait for the resolvers' ack, so reread the records to avoid serving the old ones.
         let latest = self.latest_records(service)?;
         let mut resolvers = self.resolvers();
         resolvers

@@ -26,7 +26,8 @@ const RECORD_BYTES: usize = 18;
 /// group's weights are multiples of this value.
 const WEIGHT_STEP: u64 = 256;
 
-/// The value that a response's largest weight is scaled to. Large weights minimize rounding error.
+/// SRV weights are scaled so that the largest in a response has this value. Large weights minimize
+/// rounding error.
 const WEIGHT_MAX: u64 = 255 * WEIGHT_STEP;
 
 /// Target of an SRV record.

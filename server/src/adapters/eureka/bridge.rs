@@ -191,8 +191,9 @@ impl Bridge {
             return Ok(());
         };
 
-        // A keepalive is sufficient if the upstream status was correct at the last poll. If it
-        // wasn't, or if the keepalive returns 404, re-register the instance.
+        // Forward a plain keepalive if the upstream server had the instance's correct status at the
+        // last poll. If the status was wrong, or if the keepalive returns 404, re-register the
+        // instance.
         let is_up = instance.status == InstanceStatus::Up;
         if kind == Forward::Keepalive && is_up == self.forwarded_up.load().contains(&key) {
             let path = format!(

@@ -60,7 +60,8 @@ pub(super) struct EurekaCallers {
     pub(super) services: BTreeSet<ServiceName>,
     callers: HashMap<CallerId, Caller>,
     cookieless: Cookieless,
-    /// Revisions seen within the last [`ACK_DELAY_MAX`], each due when it reaches that age.
+    /// The registry's recent revisions. Each counts as acknowledged once it's [`ACK_DELAY_MAX`]
+    /// old.
     recent_revisions: VecDeque<PendingRevision>,
     /// The newest revision that is at least [`ACK_DELAY_MAX`] old. Every caller is treated as
     /// having acknowledged it.
@@ -71,8 +72,8 @@ pub(super) struct EurekaCallers {
 struct Caller {
     /// The newest revision that counts as acknowledged.
     acked_revision: u64,
-    /// Revisions that the client has received, each due when the client's load balancer is certain
-    /// to be using it.
+    /// Revisions that the client has received but may not be using yet. Each counts as acknowledged
+    /// once the client's load balancer is certain to have picked it up.
     pending: VecDeque<PendingRevision>,
     last_fetch: Fetch,
     fetched_at: Duration,
@@ -109,8 +110,8 @@ impl EurekaCallers {
             return self.cookieless.record(now, id, fetch);
         }
 
-        // A client's first request has no cookie, so it was recorded in `cookieless`. Now that the
-        // client has sent the cookie back, move that request to its own record.
+        // A client's first request has no cookie, so it was recorded in `cookieless`. Now that a
+        // cookie identifies the client, move that first request into a per-client record.
         if !self.callers.contains_key(&id)
             && let Some((at, first)) = self.cookieless.take(now, &id)
         {
@@ -200,9 +201,10 @@ impl Caller {
             let interval = now.saturating_sub(self.fetched_at).min(POLL_INTERVAL_MAX);
             self.intervals = [self.intervals[1], interval];
 
-            // Two things are needed to confirm the previous response. The client must have returned
-            // its cookie, which proves that it arrived. The current response must also contain a
-            // list or delta, whose hash lets the client notice if it's out of sync.
+            // The previous response can only be confirmed if both of these hold:
+            // - The client sent back that response's cookie, proving that the response arrived.
+            // - The current response contains a list or delta. Its hash lets the client detect that
+            //   its own list is out of sync.
             if let (Some(sent), Some(_)) = (self.last_fetch.sent, fetch.sent)
                 && fetch.cookie_sequence == Some(sent.sequence)
                 && self.pending.len() < PENDING_MAX

@@ -137,8 +137,8 @@ impl Feed {
         request: &http::request::Parts,
         target: &FetchTarget,
     ) -> Response {
-        // Read the index before taking the lock, so that a single update satisfies all waiting
-        // requests.
+        // Read the applied log index before taking the lock. That way, one list refresh is recent
+        // enough for all the requests queued on the lock.
         let latest = self.components.cluster.raft.registry().applied().index;
         let mut state = self.state.lock().await;
         self.refresh_list(&mut state, latest);
@@ -201,9 +201,8 @@ impl Feed {
             fetch,
         );
 
-        // Later requests with a cookie are assumed to come from a client that has a list. A client
-        // whose first fetch is rejected has no list, so giving it a cookie would make it look like
-        // an active caller.
+        // Don't set a cookie if the client's first fetch was rejected. Any client with a cookie is
+        // assumed to have a list, so this client would be mistaken for an active caller.
         let sets_cookie = uses_cookie && !fetch.may_leave_no_list();
         let set_cookie = sets_cookie.then(|| [(SET_COOKIE, cookie.header_value())]);
         (

@@ -153,8 +153,8 @@ impl List {
         let mut old = self.applications.remove(service).unwrap_or_default();
         self.entries = self.entries - old.len() + new.as_ref().map_or(0, BTreeMap::len);
 
-        // The filter also removes each ID in `new` from `old`, leaving only the deleted entries
-        // there.
+        // As a side effect, the filter removes every ID it visits from `old`. Afterward, `old`
+        // contains only the deleted entries.
         let changed: Vec<Arc<str>> = new
             .iter()
             .flatten()

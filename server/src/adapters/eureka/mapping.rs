@@ -28,7 +28,8 @@ const SECURE_KEY: &str = "trimtab.eureka.secure";
 const STARTED_KEY: &str = "trimtab.eureka.started";
 const CHANGED_KEY: &str = "trimtab.eureka.changed";
 
-/// Metadata key that lists the keys dropped for being invalid or too large.
+/// Metadata key whose value lists the client's metadata keys that were dropped as invalid or too
+/// large.
 pub(super) const DROPPED_KEY: &str = "trimtab.eureka.dropped";
 const DROPPED_BYTES_MAX: usize = 200;
 
@@ -235,8 +236,8 @@ fn parse_address(info: &InstanceInfo) -> Result<Address, Invalid> {
 
 /// Returns the lease TTL, extended if necessary to twice the keepalive interval.
 ///
-/// An instance becomes suspect after two thirds of its TTL, which must not happen between regular
-/// keepalives.
+/// An instance becomes suspect after two thirds of its TTL. With too short a TTL, a healthy
+/// instance would become suspect between keepalives.
 fn lease_ttl(lease: LeaseInfo) -> Result<Ttl, Invalid> {
     let seconds =
         NonZeroU32::new(lease.duration_in_secs).map_or(DEFAULT_LEASE_SECONDS, NonZeroU32::get);

@@ -30,9 +30,10 @@ use crate::wall_clock;
 /// The reason recorded in the history for drains made through the Eureka API. For display only.
 const DRAIN_REASON: &str = "status set through the Eureka API";
 
-/// A penalty of several centuries, added to the start time in a plaintext client's route guess.
+/// An offset of several centuries, added to a plaintext client's start time when guessing a lost
+/// route.
 ///
-/// The guess with the earliest time wins, so TLS clients always take precedence.
+/// The guess favors the instance that started first, so the offset gives TLS clients precedence.
 const PLAINTEXT_PENALTY: Duration = Duration::from_millis(1 << 44);
 
 #[derive(Debug)]

@@ -35,8 +35,10 @@ impl Warmup {
         self.has_existing_clients.load(Ordering::Relaxed)
     }
 
-    /// Returns whether warmup is in progress. The first call sets the deadline, so the replica must
-    /// have caught up by then.
+    /// Returns whether warmup is in progress.
+    ///
+    /// The first call computes the deadline from registry state, so don't call this until the
+    /// replica has caught up.
     pub(super) fn is_active(&self, components: &Components) -> bool {
         let ends_at = *self.ends_at.get_or_init(|| {
             Instant::now() + WARMUP_PERIOD.saturating_sub(time_since_first_registration(components))
@@ -62,8 +64,8 @@ fn time_since_first_registration(components: &Components) -> Duration {
         wall_clock::now().saturating_duration_since(at)
     });
     match components.cluster.settles_at {
-        // After a restore, the history comes from the snapshot, so cap the age at the replica's
-        // uptime.
+        // After a restore, the history comes from the snapshot and predates this cluster. Cap the
+        // age at the replica's uptime.
         Some(_) => age.min(components.cluster.started.elapsed()),
         None => age,
     }

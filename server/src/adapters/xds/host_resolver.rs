@@ -22,8 +22,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Per-lookup timeout. If a lookup fails, the previous address stays in use.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a service's updates wait for new hostnames to resolve before the unresolved instances
-/// are omitted.
+/// How long to hold back a service's updates while new hostnames resolve. After this timeout,
+/// updates are sent without the unresolved instances.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often to check for services that have exceeded [`PENDING_TIMEOUT`].
@@ -70,10 +70,10 @@ struct Hosts {
     is_resolving: bool,
     /// When the service started waiting for new hostnames. Cleared once none are pending.
     pending_since: Option<Instant>,
-    /// Whether the wait has exceeded [`PENDING_TIMEOUT`].
+    /// Whether the service has waited longer than [`PENDING_TIMEOUT`] for new hostnames to resolve.
     ///
-    /// While set, pending hostnames are reported as not found. This stops a service that keeps
-    /// adding hostnames from holding up all of a client's updates.
+    /// While this is set, pending hostnames are reported as not found. Otherwise, a service that
+    /// keeps adding hostnames could hold up all of a client's updates.
     is_overdue: bool,
 }
 
@@ -85,9 +85,11 @@ struct Host {
 }
 
 impl HostResolver {
-    /// Returns the cached resolution of `address`, scheduling a lookup if it's a new hostname.
+    /// Returns the cached resolution of `address`, scheduling a lookup if the address is a new
+    /// hostname.
     ///
-    /// The flag is `true` if the address is a hostname, in which case the result may change.
+    /// The returned boolean is `true` for a hostname, whose resolution may change later, and
+    /// `false` for an IP address.
     pub(super) fn find(&self, service: &ServiceName, address: &Address) -> (Resolution, bool) {
         if let Some(numeric) = address.socket_addr() {
             return (Resolution::Address(numeric), false);

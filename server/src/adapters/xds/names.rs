@@ -16,7 +16,8 @@ pub const SERVICES_MAX: usize = 1_024;
 /// Sub-zone prefix for single-instance localities.
 const INSTANCE_PREFIX: &str = "instance-";
 
-/// Cluster name marker for traffic that bypasses the weights.
+/// Appears in the names of clusters whose traffic is routed by a rule or hostname instead of by
+/// weight.
 const BY_NAME: &str = "by-name";
 
 /// How a client connects to an instance. All endpoints in a cluster share the same transport.
@@ -30,8 +31,8 @@ pub struct Transport<'a> {
 
 /// How a request's group was selected.
 ///
-/// Load reports are broken down by cluster, so each variant uses separate clusters to keep its
-/// traffic distinguishable.
+/// Each variant has its own clusters. Load reports are broken down by cluster, so this lets the
+/// replica tell the two kinds of traffic apart.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 pub enum RoutedBy {
     Weight,
@@ -71,8 +72,8 @@ impl Type {
         Type::ALL.into_iter().find(|kind| kind.url() == url)
     }
 
-    /// Returns whether responses must list every resource, because clients delete any that are
-    /// omitted.
+    /// Returns whether every response of this type must list all resources. For such types, clients
+    /// delete any resource that a response omits.
     pub fn is_full_state(self) -> bool {
         matches!(self, Type::Cluster | Type::Listener)
     }

@@ -41,7 +41,7 @@ pub struct ClientInfo {
     /// Envoy-specific settings.
     pub edge: EdgeConfig,
     /// Where the client loads its certificates from, as set by `trimtab.certificates` in the node
-    /// metadata. If `None`, it connects to instances in plaintext.
+    /// metadata. If `None`, the client connects to instances in plaintext.
     pub certificates: Option<CertificateSource>,
 }
 

@@ -69,8 +69,9 @@ impl Target {
         &self.subject.service
     }
 
-    /// Returns the subject for the instance named by `sub_zone`, and whether to count its
-    /// successful requests as well as its failures.
+    /// Returns the key under which to record load for the instance named by `sub_zone`. The boolean
+    /// is `true` if all of the instance's requests should be counted, and `false` if only failures
+    /// should be.
     fn instance(&self, sub_zone: &str) -> Option<(Subject, bool)> {
         let view = &self.latest.present()?.view;
         let id = names::instance(sub_zone)?;
@@ -102,7 +103,8 @@ impl Report {
         self.add_to_group(target, load);
     }
 
-    /// Records requests against the instance named by `sub_zone`, if any, but not its group.
+    /// Adds requests to the totals of the instance named by `sub_zone`, if any. Leaves the group's
+    /// totals unchanged.
     pub(super) fn add_to_instance(&mut self, target: &Target, sub_zone: &str, load: Load) {
         if let Some((subject, counts_successes)) = target.instance(sub_zone) {
             let instance_load = Load {
@@ -171,8 +173,8 @@ impl Report {
         }
     }
 
-    /// Records response samples. Samples from a fallback are discarded, because Envoy attributed
-    /// them to the wrong release.
+    /// Records response samples, unless a fallback group served the requests. In that case, Envoy
+    /// attributed the responses to the wrong release.
     pub(super) fn add_samples(&mut self, target: &Target, sampled: SampleKey, responses: u64) {
         if target.routed_group.as_ref() == Some(&target.group) {
             let subject = target.subject(Some(target.group.clone()));

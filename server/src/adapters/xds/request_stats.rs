@@ -1,8 +1,10 @@
 //! Envoy request statistics: counts, latency and response size by method and status.
 //!
-//! Access loggers count each request as it completes, and an OTLP sink exports the deltas to any
-//! replica once per second. Reconfiguring the loggers would drain the listener, so they export raw
-//! status codes and leave classification to the replica.
+//! Envoy's access loggers count each request as it completes. Once per second, an OTLP sink exports
+//! the deltas to any replica.
+//!
+//! The loggers export raw status codes, and the replica classifies them. This avoids having to
+//! reconfigure the loggers, which would drain Envoy's listener.
 
 pub mod config;
 pub(super) mod reader;

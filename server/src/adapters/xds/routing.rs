@@ -146,8 +146,8 @@ impl Routing {
             .map(|(name, _)| name)
     }
 
-    /// Returns a copy of this routing that announces the clusters added by `next`, or `None` if it
-    /// adds none.
+    /// Returns a copy of this routing that also lists the new clusters in `next`, without sending
+    /// them traffic. Returns `None` if `next` has no new clusters.
     pub(super) fn announcing(&self, next: &Routing) -> Option<Routing> {
         let in_use: BTreeSet<&String> = self.clusters_with_traffic().collect();
         let announced: Split = next
@@ -222,7 +222,8 @@ fn bucket_ranges<'a>(
         return Vec::new();
     }
 
-    // Traffic is going to fallback groups, which have no existing ranges to preserve.
+    // Traffic is going to fallback groups. They have no bucket ranges to preserve, so divide all
+    // buckets among them by weight.
     if coverage.level != Level::Weighted {
         return split_range(0..WHOLE, &active);
     }

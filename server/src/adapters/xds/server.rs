@@ -262,7 +262,8 @@ impl Service {
         shared.callers.set_long_requests(now, report.in_flight);
     }
 
-    /// Records a gateway's traffic as dependencies of the releases running on the source hosts.
+    /// Records service dependencies from a gateway's report. Each request is attributed to the
+    /// release running on the host that sent it.
     fn record_origins(&self, now: Duration, report: &Report) {
         let mut origins = Vec::with_capacity(report.origins.len());
         for ((host, service), requests) in &report.origins {

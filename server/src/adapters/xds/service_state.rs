@@ -17,15 +17,14 @@ use crate::adapters::xds::subscription::TypeSubscription;
 /// is wrong. The client crate does the same.
 pub(super) const OUTAGE_DELAY: Duration = Duration::from_secs(60);
 
-/// When a cluster loses its last instance, the maximum time to wait before reporting that change as
-/// acknowledged. The wait lets requests that are already assigned to the cluster finish.
+/// Maximum time to delay the ack for a change that removes a cluster's last instance.
 ///
-/// gRPC stays subscribed to the cluster until those requests are sent or, in some languages,
-/// completed.
+/// The delay lets requests already assigned to the cluster finish. A gRPC client stays subscribed
+/// to the cluster until it has sent those requests or, in some languages, until they complete.
 pub(super) const DRAIN_TIME: Duration = Duration::from_secs(5);
 
-/// Maximum number of retained clusters per service, since groups can be created and removed at any
-/// rate.
+/// Maximum number of removed or emptied clusters to retain per service. A limit is needed because
+/// groups can be created and removed at any rate.
 const RETAINED_MAX: usize = 2 * GROUPS_MAX;
 
 /// Estimated memory used by a retained cluster, excluding its endpoints.
@@ -61,7 +60,7 @@ pub(super) struct RetainedCluster {
     /// The last known endpoints, or `None` if the client received the cluster on a previous stream.
     pub(super) resource: Option<Arc<Resource>>,
     policy: ClusterPolicy,
-    /// The deadline for requests that were already assigned to the cluster.
+    /// When to stop waiting for requests that were already assigned to the cluster.
     drains_until: Option<Duration>,
 }
 
@@ -124,8 +123,8 @@ impl ServiceState {
             || self.forbids_usable_group(snapshot.as_deref())
             || self.changes_rules(snapshot.as_deref());
 
-        // Defer an update that removes the last usable endpoint, in case the registry is wrong,
-        // unless the old endpoints are unsafe to keep using.
+        // Defer an update that removes the last usable endpoint, because the registry may be wrong.
+        // However, apply the update immediately if the old endpoints are unsafe to keep using.
         if is_callable(&snapshot) || !is_callable(&self.snapshot) || must_apply_now {
             self.pending_outage = None;
             self.apply(now, snapshot);
@@ -150,8 +149,8 @@ impl ServiceState {
 
     /// Returns whether `snapshot` forbids a group that the client may currently be using.
     ///
-    /// Unlike an apparent outage, this is a deliberate decision that the registry can't be wrong
-    /// about.
+    /// Such an update is never deferred. The registry can be wrong about an outage, but forbidding
+    /// a group is a deliberate decision.
     fn forbids_usable_group(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
         let both = self.snapshot.as_deref().zip(snapshot);
         both.is_some_and(|(current, next)| {
@@ -200,8 +199,8 @@ impl ServiceState {
         pending_outage.chain(drains).min()
     }
 
-    /// Estimates the memory used by retained clusters. Shared endpoint lists are divided evenly
-    /// among their owners.
+    /// Estimates the memory used by retained clusters. If an endpoint list is shared, each owner is
+    /// charged an equal part of its size.
     pub(super) fn retained_bytes(&self) -> usize {
         let resources = self
             .retained
@@ -258,9 +257,10 @@ impl ServiceState {
             .filter(|name| !self.retained.contains_key(name));
         self.changes.replaced.extend(replaced);
 
-        // Empty the retained clusters if an address was reused, since requests would reach the
-        // wrong process. Do the same if the service was removed, or clients with
-        // `ignore_resource_deletion` would keep using its instances forever, even revoked ones.
+        // Clear the retained clusters' endpoints in two cases:
+        // - An address was reused, so requests would reach the wrong process.
+        // - The service was removed. Clients with `ignore_resource_deletion` would otherwise keep
+        //   using its instances forever, even revoked instances.
         if has_reused_address || self.snapshot.is_none() {
             for (name, retained) in &mut self.retained {
                 if let Some(resource) = &mut retained.resource {
@@ -304,8 +304,8 @@ impl ServiceState {
         }
     }
 
-    /// Advances the sent and acknowledged routes to the latest revision if their routing is
-    /// unchanged.
+    /// Relabels the last sent route and the last acknowledged route with the snapshot's revision,
+    /// if their routing still matches the snapshot.
     fn update_route_revisions(&mut self) {
         let Some(snapshot) = &self.snapshot else {
             return;
@@ -382,8 +382,8 @@ impl ServiceState {
             .chain(&self.sendable)
             .collect();
         let is_routed = |cluster: &String| routes.iter().any(|route| route.routes_to(cluster));
-        // Until it acknowledges a route, the client may be using an unknown one from its previous
-        // stream.
+        // A reconnected client may still be using a route from its previous stream, with clusters
+        // unknown to this stream. Assume so until the client acknowledges a new route.
         let has_older_route = |retained: &RetainedCluster| {
             !self.has_acked_route && (self.is_caller || retained.resource.is_none())
         };
@@ -399,8 +399,8 @@ impl ServiceState {
 
     /// Returns the newest revision that the client has fully applied, or 0 if there is none.
     ///
-    /// This covers the route, its clusters and their endpoints, plus any clusters that in-flight
-    /// requests may still be using.
+    /// The client must have accepted the route, the route's clusters and their endpoints. Any other
+    /// clusters that in-flight requests may still be using must also be up to date.
     pub(super) fn acked_revision(
         &self,
         clusters: &TypeSubscription,
@@ -425,8 +425,9 @@ impl ServiceState {
             revision = revision.min(sent.revision);
         }
 
-        // In-flight requests may still use a cluster that has left the route, for as long as the
-        // client subscribes to it. Include such clusters unless their drain time has elapsed.
+        // A cluster that has left the route may still serve in-flight requests until the client
+        // unsubscribes from it. Such clusters also hold back the ack, unless their drain time has
+        // elapsed.
         let unrouted = snapshot.clusters.iter().filter(|(name, _)| {
             let retained = self.retained.get(*name);
             let is_drained = retained.is_some_and(|retained| retained.drains_until.is_none());
@@ -439,8 +440,9 @@ impl ServiceState {
             }
         }
 
-        // If the client is otherwise up to date, acknowledge the deferred update too, so that
-        // draining instances don't have to wait out `OUTAGE_DELAY`.
+        // An update that leaves no usable endpoints is withheld for `OUTAGE_DELAY`, so the client
+        // can't ack it. Count that update as acknowledged if the client is otherwise current, so
+        // that draining instances don't have to wait out the delay.
         let pending_outage = self
             .pending_outage
             .as_ref()
@@ -452,7 +454,8 @@ impl ServiceState {
     }
 }
 
-/// Returns whether two snapshots define the same clusters and route to the same clusters.
+/// Returns whether two snapshots have the same cluster names, both in their endpoints and in their
+/// routes.
 fn have_same_clusters(before: Option<&ServiceSnapshot>, after: Option<&ServiceSnapshot>) -> bool {
     match (before, after) {
         (Some(before), Some(after)) => {

@@ -78,8 +78,8 @@ pub(super) struct Session {
     has_ended: bool,
     /// An error from a background refresh, which terminates the stream on the next poll.
     error: Option<XdsError>,
-    /// Wakes the stream's task, which only polls the session when flow control allows another
-    /// response.
+    /// Wakes the stream's task. Note that the task only polls the session when flow control has
+    /// room for another response.
     waker: Waker,
 }
 
@@ -406,8 +406,8 @@ impl Session {
         }
     }
 
-    /// Schedules a refresh of each expired snapshot, waking the task, and returns the next
-    /// expiration time.
+    /// Wakes the stream's task to rebuild any snapshots that have expired. Returns when the next
+    /// snapshot expires.
     fn expire_snapshots(&mut self, now: Duration) -> Option<Duration> {
         for watched in self.services.values_mut() {
             if watched.expires_at.take_if(|at| *at <= now).is_some() {
@@ -444,8 +444,8 @@ impl Session {
                 return Ok(Poll::Ready(Some(response)));
             }
 
-            // With nothing to send, arm the timer for the next deadline. Loop again if it has
-            // already passed.
+            // There is nothing to send, so set the timer for the next deadline. If that deadline
+            // has already passed, loop again.
             let expiry = self.expire_snapshots(now);
             let Some(due) = self
                 .stream

@@ -20,7 +20,8 @@ pub(super) const STEPS: u32 = 10;
 /// Points in time are `Duration`s since the replica started.
 #[derive(Debug, Default)]
 pub(super) struct SlowStart {
-    /// The latest view. Instances in the first view skip slow start, because their age is unknown.
+    /// The latest view, used to detect newly ready instances. Instances that were already in the
+    /// first view received skip slow start, because their age is unknown.
     view: Option<ServiceView>,
     /// When each new instance became ready.
     ready_since: BTreeMap<InstanceId, Duration>,
@@ -101,7 +102,8 @@ impl Schedule {
 
     /// Returns the current step for an instance that became ready at `since`.
     ///
-    /// Because steps are aligned, the first one lasts up to twice as long as the others.
+    /// All instances share the same step boundaries. An instance usually becomes ready between two
+    /// boundaries, so its first step lasts up to twice as long as the others.
     fn step(self, since: Duration, now: Duration) -> u32 {
         let Some(elapsed_steps) = now.as_millis().checked_div(self.0.into()) else {
             return STEPS;

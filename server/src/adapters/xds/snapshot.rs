@@ -19,8 +19,8 @@ use super::slow_start::STEPS;
 use super::zone_preference;
 use crate::callers::views::fallback::{Coverage, CoveredGroup};
 
-/// Limit on the total number of fallback endpoints across a service's clusters. Fallbacks are
-/// omitted entirely if it would be exceeded.
+/// Limit on the total number of fallback endpoints across a service's clusters. A service that
+/// would exceed the limit gets no fallback endpoints at all.
 const FALLBACK_ENDPOINTS_MAX: usize = 100_000;
 
 /// Fixed-point scale for dividing a group's traffic among multiple clusters.
@@ -122,9 +122,10 @@ impl Audience {
     /// Returns whether to give each instance its own locality, which enables per-instance load
     /// reports.
     ///
-    /// This is harmless for Envoy, which ignores localities when balancing. gRPC clients pick
-    /// localities at random and cache removed ones for 15 minutes, along with their reconnect
-    /// backoff, so they only get per-instance localities while traffic is split between releases.
+    /// Envoy always gets per-instance localities, because it ignores localities when balancing.
+    /// gRPC clients only get them while traffic is split between releases, because there are two
+    /// drawbacks. gRPC picks localities at random, and it caches a removed locality, including its
+    /// reconnect backoff, for 15 minutes.
     fn reports_instances(self, view: &ServiceView, group: &CoveredGroup<'_>) -> bool {
         let is_split = view.effective_route().weights.only().is_none();
         self.is_envoy || (is_split && group.members.len() <= NAMED_INSTANCES_MAX)
@@ -180,9 +181,9 @@ impl ServiceSnapshot {
                     None => vec![part.members],
                 };
 
-                // Add the by-name cluster first, because it must not include fallbacks. Envoy
-                // always gets this cluster, since it may still be using an older route that
-                // references it.
+                // The by-name cluster must not include fallbacks, so add it before `tiers` is
+                // extended. Envoy gets this cluster even if the current route doesn't use it,
+                // because Envoy may still be on an older route.
                 let by_name = name(RoutedBy::Name);
                 if audience.is_envoy || routing.clusters().contains(&by_name) {
                     add_cluster(by_name, &tiers);
@@ -242,8 +243,8 @@ fn split_by_transport<'a>(
         transports.entry(audience.transport(instance)).or_default();
     }
 
-    // A cluster's weight is its group's weight times its share. If no group mixes transports, use a
-    // share of 1 so that cluster weights equal group weights.
+    // A cluster's weight is the group's weight times the cluster's share of that group. If no group
+    // mixes transports, use a share of 1 so that cluster weights equal group weights.
     let full_share = if groups.values().any(|transports| transports.len() > 1) {
         SHARE_PRECISION
     } else {
@@ -337,8 +338,8 @@ fn total_weight(members: &[Member<'_>]) -> u64 {
 /// quorum.
 ///
 /// Dark and retiring groups are normally excluded, since a brief network failure on the client
-/// could send them traffic. They're added, ahead of remote regions, only while the client is
-/// relying on suspect instances that may all be dead.
+/// could send them traffic. The exception is when the client is relying on suspect instances, which
+/// may all be dead. Dark and retiring groups are then added ahead of remote regions.
 fn fallback_tiers<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<Member<'a>>> {
     let mut weighted: Vec<_> = parts.iter().filter(|part| part.group.weight > 0).collect();
     let instances: usize = parts.iter().map(|part| part.members.len()).sum();

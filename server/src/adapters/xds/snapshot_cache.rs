@@ -47,7 +47,8 @@ pub(super) struct TrackedService {
 #[derive(Debug, Default)]
 struct CachedSnapshot {
     snapshot: Weak<ServiceSnapshot>,
-    /// The lookup round that the snapshot was built in, or `None` if it uses no hostnames.
+    /// The round of hostname lookups that supplied the snapshot's addresses, or `None` if the
+    /// snapshot uses no hostnames.
     round: Option<u64>,
     /// When the next slow-start step invalidates the snapshot.
     expires_at: Option<Duration>,
@@ -190,8 +191,8 @@ impl SnapshotCache {
 impl TrackedService {
     /// Returns the zone to prefer for a client, or `None` if zone preference doesn't apply.
     ///
-    /// Zones without instances all map to [`OTHER_ZONE`]. Clients report their own zone, so they
-    /// could otherwise force an unbounded number of snapshots to be built.
+    /// Zones without instances all map to [`OTHER_ZONE`]. Each distinct zone needs its own
+    /// snapshot, so clients could otherwise create unlimited snapshots by reporting made-up zones.
     fn preferred_zone<'a>(&mut self, view: &ServiceView, client_zone: &'a str) -> Option<&'a str> {
         if client_zone.is_empty() || !view.effective_route().policy.prefer_zone {
             return None;

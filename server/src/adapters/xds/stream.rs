@@ -77,8 +77,8 @@ pub struct Stream {
 impl Stream {
     /// Creates a stream.
     ///
-    /// Instances may still be registering with a new registry until `warmup_until`, so clients with
-    /// resources from a previous registry keep them until then.
+    /// A new registry may be missing instances until `warmup_until`. Until then, a client that has
+    /// resources from a previous registry gets no updates and keeps using those resources.
     pub fn new(warmup_until: Duration) -> Stream {
         Stream {
             warmup_until,
@@ -294,7 +294,8 @@ impl Stream {
         }
     }
 
-    /// Returns the services that the client subscribes to, mapped to whether it's a caller of each.
+    /// Returns the services that the client subscribes to. Each maps to `true` if the client is a
+    /// caller of that service.
     ///
     /// Only listener and route subscriptions make a client a caller, since clusters and endpoints
     /// alone generate no traffic.
@@ -359,8 +360,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Retains the clusters that the client received on a previous stream, in case they no longer
-    /// exist.
+    /// Retains the clusters that the client received on a previous stream. The client may still
+    /// route to them even if they no longer exist in the registry.
     fn retain_unknown(&mut self) {
         let endpoints = &self.subscriptions[Type::Endpoints as usize];
         if !endpoints.is_resumed || !self.subscription(Type::Cluster).is_wildcard {
@@ -405,8 +406,9 @@ impl Stream {
             if kind == Type::Route
                 && let Some(state) = self.services.get_mut(&service)
             {
-                // The client stays on its last acknowledged route. Roll back `last_sent` so that
-                // announcements aren't built on the rejected one.
+                // After rejecting a route, the client stays on its last acknowledged route. Reset
+                // `last_sent` to match, so that later announcements aren't based on the rejected
+                // route.
                 state.last_sent = state.acked.clone();
             }
             self.actions.push(Action::Nack(service, ack.reason.clone()));
@@ -421,8 +423,8 @@ impl Stream {
         }
     }
 
-    /// Releases routes whose clusters the client has accepted, drops unused clusters and queues
-    /// acks.
+    /// Marks each route as safe to send once the client has accepted its clusters. Also drops
+    /// unused clusters and queues acks.
     fn advance(&mut self) {
         self.has_updates = false;
         let announces = self.needs_announcement();
@@ -431,8 +433,9 @@ impl Stream {
             let changes = std::mem::take(&mut state.changes);
             endpoints.is_due |= changes.any;
             clusters.is_due |= changes.clusters || !changes.replaced.is_empty();
-            // Revisions are confirmed through endpoint ACKs. Resend a changed cluster's endpoints,
-            // so that their ACK proves that the new cluster is in use.
+            // A revision only counts as acknowledged when the client ACKs endpoints. Resend a
+            // changed cluster's endpoints, so that the resulting ACK proves that the client is
+            // using the new cluster.
             for name in &changes.replaced {
                 endpoints.resend(name);
             }
@@ -480,8 +483,9 @@ impl Stream {
         }
         let requested_at = subscription.requested_at?;
 
-        // A reconnected client may be using clusters that this stream doesn't know about. Only its
-        // endpoint subscriptions reveal them, so wait for those first.
+        // A reconnected client may be using clusters that this stream doesn't know about. Delay the
+        // response until the client has resent its endpoint subscriptions, which are the only way
+        // to learn those clusters' names.
         let needs_names = match kind {
             Type::Cluster => subscription.is_wildcard,
             Type::Route => self.needs_announcement(),
@@ -523,8 +527,9 @@ impl Stream {
         };
 
         if kind == Type::Cluster && self.subscription(kind).is_wildcard {
-            // Resend the endpoints of new and changed clusters. Clients discard endpoints when a
-            // cluster is removed, and Envoy waits for fresh ones when it changes.
+            // Resend the endpoints of new and changed clusters. A new cluster may have been removed
+            // earlier, which made the client discard its endpoints. For a changed cluster, Envoy
+            // waits for fresh endpoints.
             for (name, content) in &contents {
                 let last = self.subscription(kind).last_version(name);
                 if !matches!(content, Content::Known(sent, _) if Some(sent.version) == last) {
@@ -563,7 +568,8 @@ fn has_accepted_clusters(
     snapshot.routing.clusters().iter().all(|name| {
         let has_cluster = clusters.has_endpoints(name).is_some();
 
-        // An acknowledged empty endpoint list only counts if the cluster is still empty.
+        // If the client acknowledged an empty endpoint list but the cluster now has instances, the
+        // client isn't ready to route to the cluster yet.
         let is_empty = !snapshot
             .clusters
             .get(name)

@@ -20,7 +20,7 @@ use crate::adapters::xds::error::XdsError;
 /// Maximum number of resource names per type on one stream.
 const NAMES_MAX: usize = 16_384;
 
-/// A resource name costs one extra subscription for each multiple of this length.
+/// Long resource names use more of a client's quota: one extra subscription per this many bytes.
 const NAME_BYTES_PER_SUBSCRIPTION: usize = 256;
 
 /// The gRPC status code for a resource that does not exist.
@@ -126,7 +126,8 @@ impl TypeSubscription {
         let acked = self
             .pending
             .take_if(|pending| pending.nonce == request.response_nonce);
-        // Only look for updates if the request changed the names or settled the pending response.
+        // Only look for updates if the request changed the subscribed names, or was an ACK or NACK
+        // for the pending response.
         self.is_due |= has_new_names || acked.is_some();
 
         let rejection = request.error_detail.map(|detail| detail.message);
@@ -144,8 +145,8 @@ impl TypeSubscription {
             });
         }
 
-        // An empty list is a wildcard subscription, unless the client previously subscribed by
-        // name, in which case it unsubscribes from everything.
+        // An empty list normally subscribes to all resources. If the client previously subscribed
+        // by name, however, an empty list unsubscribes from everything.
         let is_first = self.requested_at.is_none();
         let never_named = is_first || self.is_wildcard;
         let requests_all =
@@ -195,8 +196,9 @@ impl TypeSubscription {
         let is_rejected = reason.is_some();
         ack.reason = reason.unwrap_or_default();
 
-        // On a NACK, clients still apply the valid resources and list the invalid ones in the
-        // reason. If the reason lists none, assume that all were rejected.
+        // A client that sends a NACK still applies the valid resources, and names the invalid
+        // resources in its error message. If the message names no resource, assume that all were
+        // rejected.
         let reason_words: HashSet<&str> = words(&ack.reason).take(REASON_WORDS_MAX).collect();
         let is_named = |name: &String| {
             words(name)
@@ -213,8 +215,8 @@ impl TypeSubscription {
         ack.rejected = rejected.into_keys().collect();
         ack.reason = shortened(&ack.reason, REASON_BYTES_MAX);
 
-        // Clients delete the resources omitted from a full-state response, but keep the previous
-        // version of any that they reject.
+        // Mirror what the client does with a full-state response: delete omitted resources, and
+        // keep the previous version of rejected resources.
         if kind.is_full_state() {
             let rejected = &ack.rejected;
             self.accepted
@@ -228,7 +230,8 @@ impl TypeSubscription {
         ack
     }
 
-    /// Advances an acknowledged resource to `revision` if its content hasn't changed.
+    /// Counts a resource as acknowledged at `revision`, provided that the client has already
+    /// accepted the same content (`version`).
     pub(super) fn confirm(&mut self, name: &str, version: u64, revision: u64) {
         if self.last_version(name) == Some(version)
             && let Some(acked) = self.accepted.get_mut(name)
@@ -402,7 +405,8 @@ fn response_version(last_sent: &BTreeMap<String, Option<SentVersion>>) -> String
 
 /// Splits text into words that could be cluster or service names.
 ///
-/// Names that contain other characters, such as `:`, are matched by their first word.
+/// A name that contains a separator, such as `:`, is split into several words. Only the first of
+/// them is used for matching.
 fn words(text: &str) -> impl Iterator<Item = &str> {
     let is_part = |character: char| character.is_ascii_alphanumeric() || "-_/.".contains(character);
     // Dots are valid within a name, but a trailing dot is punctuation.

@@ -6,8 +6,8 @@
 
 use trimtab_proto::v1::CallerProfile;
 
-/// Maximum percentage of a group that an xDS client may eject. A higher limit could empty a small
-/// group.
+/// Maximum percentage of a group's instances that an xDS client may eject. With a higher limit, the
+/// client could eject every instance in a small group.
 pub const EJECTED_PERCENT_MAX: u32 = 50;
 
 /// An xDS client's implementation and version.

@@ -1,8 +1,8 @@
 //! Computes endpoint weights that keep traffic in the client's zone, as far as capacity allows.
 //!
-//! This uses the same algorithm as the client crate, [`ZoneSplit`]. Envoy's built-in zone-aware
-//! routing isn't an option, because it requires a cluster of the client's peers, which gRPC clients
-//! don't have.
+//! This uses [`ZoneSplit`], the same algorithm as the client crate. Envoy's built-in zone-aware
+//! routing isn't an option. It requires an xDS cluster that lists the client's peers, and gRPC
+//! clients have no such cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

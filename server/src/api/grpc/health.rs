@@ -1,7 +1,8 @@
 //! The standard `grpc.health.v1.Health` service, for load balancers and orchestrators.
 //!
-//! A replica stays live and ready without a quorum, because it can still serve reads. Failing those
-//! checks would make an orchestrator remove or restart every replica at once.
+//! A replica passes its liveness and readiness checks even without a quorum, because it can still
+//! serve reads. Otherwise, losing the quorum would make an orchestrator remove or restart every
+//! replica at once.
 
 use std::time::Duration;
 
@@ -58,8 +59,8 @@ impl HealthService {
         }
     }
 
-    /// Waits for the status to differ from `sent`. Returns `None` on shutdown, so that the stream
-    /// doesn't hold up the replica.
+    /// Waits for the status to differ from `sent`. Returns `None` when the replica is stopping, so
+    /// that an open stream doesn't delay shutdown.
     async fn next_status(&self, check: &str, sent: Option<ServingStatus>) -> Option<ServingStatus> {
         loop {
             let status = self.status(check);

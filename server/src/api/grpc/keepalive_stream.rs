@@ -31,8 +31,8 @@ const LEASES_PER_RENEWAL_MAX: usize = 10_000;
 /// Maximum requests batched into one renewal to the leader.
 const BATCH_REQUESTS_MAX: usize = 1_024;
 
-/// An open keepalive stream. If the connection breaks, dropping the session reports its leases to
-/// the leader.
+/// An open keepalive stream. If the session is dropped because its connection broke, it tells the
+/// leader which leases were affected.
 pub(super) struct Session {
     components: Components,
     client: Arc<ClientConnection>,
@@ -70,8 +70,9 @@ impl Drop for Session {
         let leases = self.leases.keys().cloned().collect();
         let is_stopping = self.components.cluster.stop.is_cancelled();
 
-        // A broken stream makes its instances SUSPECT. Don't report one if the client's certificate
-        // has expired, or that client could do this to every instance of its service.
+        // Reporting a broken stream marks its instances SUSPECT. Skip the report if the client's
+        // certificate has expired. Otherwise, an expired certificate could be used to mark every
+        // instance of its service SUSPECT.
         let is_broken = !self.is_finished && !is_stopping && !self.client.is_expired();
         // Only report confirmed leases, so that a client can't flood the leader with fake ones.
         let broken = if is_broken {
@@ -134,8 +135,8 @@ impl Session {
                 tokio::select! {
                     () = stop.cancelled() => {}
                     () = client_shutdown.cancelled() => {}
-                    // Even an unhealthy replica attempts the first renewal before turning the
-                    // client away, because it may be the only replica that the instance can reach.
+                    // An unhealthy replica disconnects the client, but only after attempting the
+                    // first renewal. The instance may be unable to reach any other replica.
                     _ = self.health.wait_for(|health| health.serving != Serving::Yes), if has_leases => {}
                 }
             };
@@ -195,8 +196,8 @@ impl Session {
 
     /// Batches `first` with any requests already buffered behind it.
     ///
-    /// A client may send a separate request for each of thousands of leases, and each round trip to
-    /// the leader takes about 20 ms.
+    /// A client may send thousands of requests, one per lease. Forwarding them to the leader
+    /// individually would take about 20 ms each.
     fn collect_batch(&mut self, first: KeepaliveRequest) -> Vec<KeepaliveRequest> {
         let mut leases = first.leases.len();
         let mut requests = vec![first];
@@ -275,8 +276,8 @@ impl Session {
         let keepalives = &self.components.instances.keepalives;
         let first_key = keys.len();
 
-        // `moves` increments whenever any lease moves between streams. If it hasn't changed since
-        // this stream claimed a lease, the claim still stands.
+        // `moves` counts how often any lease has moved between streams. If the count hasn't changed
+        // since this stream claimed a lease, this stream still holds that lease.
         let moves = keepalives.move_count();
         let mut are_held = true;
         for lease in &request.leases {
@@ -303,8 +304,8 @@ impl Session {
         }
         self.permit.resize(self.leases.len().max(keys.len()))?;
 
-        // Attribute the certificate to the request's first instance. An expiration of 0 means that
-        // no certificate is due for renewal.
+        // The request reports when the client's serving certificate expires, or 0 if no certificate
+        // is due for renewal. Attribute the certificate to the request's first instance.
         let expires_at = request.served_certificate_expires_at;
         let served = match keys.get(first_key) {
             Some(key) if expires_at != 0 => {
@@ -396,7 +397,7 @@ impl Session {
         }
 
         // A service stays in `sent_routes` after its last lease is gone. To bound memory, prune
-        // such services once the map has more entries than a stream can have leases.
+        // such services once the map's size exceeds the per-stream lease limit.
         if self.sent_routes.len() > LEASES_PER_RENEWAL_MAX {
             let held: HashSet<_> = self
                 .leases

@@ -45,8 +45,9 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    /// Creates the service. `closing` must be canceled after the client-facing services have
-    /// stopped, because the leadership transfer during shutdown needs this service.
+    /// Creates the peer service. Don't cancel `closing` until the client-facing services have
+    /// stopped, because a replica that is shutting down uses the peer service to transfer
+    /// leadership.
     pub(crate) fn new(
         components: Components,
         closing: CancellationToken,

@@ -30,8 +30,9 @@ const RECONNECTS_PER_SECOND: u64 = 5_000;
 /// Minimum window over which to spread reconnects during shutdown.
 const RECONNECT_WINDOW_MIN: Duration = Duration::from_millis(100);
 
-/// Maximum window over which to spread reconnects during shutdown. It must fit within the 8 seconds
-/// that other replicas wait for these callers (`CLIENT_RECONNECT_WINDOW`).
+/// Maximum period over which callers spread their reconnects when this replica shuts down. Other
+/// replicas wait 8 seconds for those callers (`CLIENT_RECONNECT_WINDOW`), so this must not be any
+/// longer.
 const RECONNECT_WINDOW_MAX: Duration = Duration::from_secs(3);
 
 /// How many requests a stream handles before yielding to other tasks.
@@ -143,8 +144,8 @@ impl Session {
 
     /// Queues a `GoingAway` and ends the stream if the replica or connection is shutting down.
     fn poll_going_away(&mut self, context: &mut Context<'_>) {
-        // A replica shutdown disconnects every caller at once, so it needs a wider reconnect
-        // window.
+        // A replica shutdown disconnects every caller at once, so their reconnects need a wider
+        // window than when a single connection closes.
         let leaving_callers = if self.components.callers.server_state.is_stopping() {
             self.components.callers.connected.count()
         } else if self.client_shutdown.as_mut().poll(context).is_ready() {
@@ -208,9 +209,9 @@ impl HttpBody for Session {
         this.stream.notifier().set_waker(context);
         this.poll_going_away(context);
 
-        // Most wakeups are for service changes, so try sending an update before polling for
-        // requests, which takes the connection lock. Skip this fast path on the following poll so
-        // that a steady flow of updates can't starve requests.
+        // Polling for requests takes the connection lock, and most wakeups are for service changes,
+        // so try sending an update first. Never take this fast path twice in a row, or a steady
+        // flow of updates could starve requests.
         if this.final_status.is_none() {
             if this.took_fast_path {
                 this.took_fast_path = false;

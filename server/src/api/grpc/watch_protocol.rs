@@ -242,7 +242,7 @@ impl WatchStream {
             )));
         }
         if hello.secret == 0 && !hello.observer && self.client.identity().is_some() {
-            let rule = "must be a nonzero random number, so that other clients cannot ack on this \
+            let rule = "must be a nonzero random number so that other clients cannot ack on this \
                  caller's behalf";
             return Err(from_invalid(Invalid::new("hello.secret", 0, rule)));
         }
@@ -282,9 +282,9 @@ impl WatchStream {
         connection: ConnectionId,
         mut request: Subscribe,
     ) -> Result<(), Status> {
-        // The request is retained as `known_view`, so take the name out and free it. Even a short
-        // name can pin a large allocation, because the decoder reuses the first value's buffer if a
-        // client sends the field twice.
+        // We keep the request as `known_view`, so remove the service name to free its buffer. Even
+        // a short name can have a large buffer: if a client sends the field twice, the decoder
+        // reuses the first value's allocation.
         let name = mem::take(&mut request.service);
         let service = ServiceName::parse(&name).map_err(from_invalid)?;
 
@@ -428,8 +428,8 @@ impl WatchedService {
         self.subscription.notify();
     }
 
-    /// Returns the update that brings the caller up to date, or `None` if it's already current or
-    /// ahead of this replica.
+    /// Returns the update that brings the caller up to date. Returns `None` if the caller already
+    /// has the latest view or is ahead of this replica.
     ///
     /// `is_current` is whether this replica had applied all committed changes when the stream
     /// opened.
@@ -437,9 +437,9 @@ impl WatchedService {
         let published = self.subscription.latest();
         let revision = published.revision();
 
-        // A caller with a newer revision usually came from a more up-to-date replica, so send
-        // nothing until this replica catches up. The exception is when this replica is already
-        // current: the cluster can't have committed the caller's revision, so the caller's view
+        // If the caller's revision is ahead of ours, it usually came from a more up-to-date
+        // replica, so send nothing until we catch up. If we had already applied all committed
+        // changes, however, this cluster can't have committed that revision, and the caller's view
         // must be replaced.
         if !is_current
             && let Some(known_view) = &self.known_view

@@ -52,8 +52,8 @@ struct Options {
     request_id: String,
 }
 
-/// The fields of `Options`. The body is split manually because serde doesn't support
-/// `deny_unknown_fields` with `flatten`.
+/// The names of the fields in `Options`. These are separated from the rest of the request body
+/// manually, because serde doesn't support `deny_unknown_fields` with `flatten`.
 const OPTIONS: [&str; 6] = ["actor", "reason", "dry_run", "force", "retry", "request_id"];
 
 #[derive(Deserialize)]
@@ -102,10 +102,11 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
     async fn from_request(request: Request, _: &S) -> Result<Change<T>, HttpError> {
         let (mut parts, body) = request.into_parts();
         require_json(&parts)?;
-        // Silently ignoring `?dry_run=true` would apply the change for real.
+        // Reject query parameters instead of ignoring them. Otherwise, a request with
+        // `?dry_run=true` would apply the change for real.
         if parts.uri.query().is_some_and(|query| !query.is_empty()) {
             let message =
-                "query parameters are not allowed on a change; put options in the JSON body";
+                "query parameters are not allowed in write requests; put options in the JSON body";
             return Err(HttpError::invalid(message));
         }
 
@@ -114,7 +115,8 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
         let principal = Principal::from_extensions(&parts.extensions)?;
         let default_actor = match parts.headers.get(FROM) {
             Some(from) => String::from_utf8_lossy(from.as_bytes()).into_owned(),
-            // A proxy's address doesn't identify the user behind it.
+            // This user connected through a proxy. Omit the address, which would only identify the
+            // proxy.
             None if client.is_user => String::new(),
             None => format!("HTTP client at {}", client.address.ip()),
         };
@@ -169,8 +171,8 @@ fn parse_json_object(bytes: &[u8]) -> Result<Map<String, Value>, HttpError> {
     Ok(fields)
 }
 
-/// Rejects nulls, which jq emits for missing values. Ignoring one could broaden a change or drop
-/// its precondition.
+/// Rejects null values, which jq emits for missing data. Treating a null field as omitted could
+/// broaden a change or drop its precondition.
 fn reject_null(fields: &Map<String, Value>) -> Result<(), HttpError> {
     fields.iter().try_for_each(|(name, value)| match value {
         Value::Null => Err(HttpError::invalid(format!(

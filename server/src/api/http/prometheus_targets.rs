@@ -34,8 +34,8 @@ struct TargetGroup<'a> {
     labels: BTreeMap<String, String>,
 }
 
-/// Lists scrape targets. Fails rather than return a possibly incomplete list, because Prometheus
-/// keeps its existing targets after an error.
+/// Lists scrape targets, or fails if the list might be incomplete. An error is safer than a partial
+/// list, because Prometheus then keeps its existing targets.
 pub(crate) async fn get(
     State(components): State<Components>,
     Query(query): Query<TargetsQuery>,

@@ -33,7 +33,8 @@ use crate::{convert, long_work};
 
 const WAIT_MS_MAX: u64 = 3_600_000;
 
-/// The number of services or instances above which encoding a response takes milliseconds.
+/// A response counts as large if it lists more than this many services or instances. Large
+/// responses take milliseconds to encode.
 const LARGE_RESPONSE_THRESHOLD: usize = 200;
 
 pub(super) type JsonResult<T> = Result<Json<T>, HttpError>;

@@ -1,5 +1,5 @@
-//! The HTTP port's server. Probes are served from startup, and everything else once the replica has
-//! joined a cluster.
+//! The HTTP port's server. Health probes work from startup. The other endpoints become available
+//! once the replica has joined a cluster.
 
 use std::io;
 use std::net::SocketAddr;

@@ -14,8 +14,9 @@ pub struct CallerCount {
     pub confirmed: usize,
     /// How many callers are rejecting updates.
     pub rejecting: usize,
-    /// The lowest revision acknowledged by a lagging caller, keyed by how many seconds that kind of
-    /// caller may take to ack.
+    /// How far behind the lagging callers are. Callers are grouped by how many seconds they're
+    /// allowed for an ack (the key), and each value is the lowest revision that they've
+    /// acknowledged.
     pub lowest_behind: BTreeMap<u32, u64>,
 }
 

@@ -23,8 +23,8 @@ pub const LONG_REQUESTS_ID: &str = "long calls";
 const LONG_REQUESTS_TTL: Duration = Duration::from_secs(3);
 
 impl ConnectedCallers {
-    /// Registers a load report stream. It doesn't count as a caller, because the caller's xDS
-    /// stream already does.
+    /// Registers a load report stream. This doesn't add to the caller count, because the caller was
+    /// already counted when it opened its xDS stream.
     pub fn connect_reporter(&self, caller_id: String, name: String) -> ConnectionId {
         let mut table = self.lock();
         let connection = table.allocate_connection_id();

@@ -32,7 +32,7 @@ pub struct PolledAck<'a> {
     pub host: Option<IpAddr>,
     /// The oldest revision that the caller could still be using.
     pub revision: u64,
-    /// Why the caller isn't accepting updates, if it isn't.
+    /// The reason the caller is rejecting updates, or `None` if it accepts them.
     pub nack_message: Option<&'static str>,
 }
 
@@ -51,8 +51,8 @@ impl ConnectedCallers {
         }
     }
 
-    /// Returns the longest that any polling caller takes to pick up a change, or `None` if no
-    /// polling adapter is registered.
+    /// Returns how long the slowest kind of polling caller may take to see a change, or `None` if
+    /// no polling adapter is registered.
     pub fn polling_ack_window_seconds(&self) -> Option<u32> {
         let adapters = self.polling.read();
         let profiles = adapters.iter().filter_map(|callers| callers.kind().profile);

@@ -47,8 +47,8 @@ pub(crate) fn load(reported: &v1::GroupLoad) -> Result<ReportedLoad, Invalid> {
     })?;
 
     let errors = reported.errors.min(reported.requests);
-    // The extra report sent before an ack only carries in-flight counts, so don't treat it as a
-    // periodic sample.
+    // Callers send an extra report before an ack. That report only carries in-flight counts, so
+    // don't treat it as a periodic sample.
     let is_sample = reported.last_request_age.is_some();
     let table = Table::from_messages(&reported.methods);
     let load = Load {

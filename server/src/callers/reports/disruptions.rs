@@ -10,7 +10,7 @@ use trimtab_registry::name::ServiceName;
 
 use crate::callers::reports::report_limit::REPORT_INTERVAL;
 
-/// How long after a route change the load window can still contain requests that used the old
+/// For this long after a route change, the load window may still include requests sent with the old
 /// route.
 const SETTLE_TIME: Duration = LOAD_WINDOW.saturating_add(REPORT_INTERVAL);
 
@@ -43,8 +43,8 @@ impl Disruptions {
     /// Records a route change.
     pub fn record_route_change(&self, now: Duration, service: &ServiceName) {
         let mut events = self.0.lock();
-        // A capacity loss applies to the group that was active at the time. The new route may use a
-        // different group, so discard it.
+        // Discard any recorded capacity loss. It describes the previously active group, and the new
+        // route may use a different group.
         events.capacity_losses.remove(service);
 
         while let Some((at, _)) = events.route_changes.front()
@@ -72,8 +72,9 @@ impl Disruptions {
 
     /// Records that instances in the only active group stopped sending keepalives.
     ///
-    /// `prior_capacity` is the group's capacity before they stopped. Successive failures keep the
-    /// highest value, so that they add up to a single loss.
+    /// `prior_capacity` is the group's capacity before they stopped. If instances fail in
+    /// succession, the highest `prior_capacity` is kept, so the failures count as one larger
+    /// capacity loss.
     pub fn record_capacity_loss(&self, now: Duration, service: &ServiceName, prior_capacity: u64) {
         let capacity_losses = &mut self.0.lock().capacity_losses;
         capacity_losses.retain(|_, loss| now.saturating_sub(loss.at) < CAPACITY_LOSS_RETENTION);

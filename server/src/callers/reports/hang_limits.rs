@@ -30,7 +30,8 @@ const CANCELED_WAIT_MIN: Duration = Duration::from_millis(100);
 /// The assumed maximum latency for a service that uses long polling or hasn't responded yet.
 const LONG_POLL_LATENCY: Duration = Duration::from_secs(30);
 
-/// A pending request may be a long poll if its group responded to another request this recently.
+/// If a group has responded to another request within this window, its pending requests may be long
+/// polls.
 const RECENT_RESPONSE_WINDOW: Duration = Duration::from_secs(2);
 
 /// Number of responses needed before concluding that a group doesn't use long polling.
@@ -59,7 +60,8 @@ struct GroupLatencies {
     /// Latencies from the current and previous periods.
     recent: Latencies,
     last_response_at: Duration,
-    /// When the group last had a request pending while it was responding to others.
+    /// When the group last appeared to be long polling, by leaving a request pending while
+    /// responding to other requests.
     long_poll_at: Option<Duration>,
 }
 
@@ -148,7 +150,8 @@ impl ServiceLatencies {
         let longest = self.baseline()?.recent.quantile(1.0)?;
         let highest_bound = BOUNDS_US.last().copied().map(Duration::from_micros);
 
-        // The last bucket has no upper bound, so no limit is safe if a response landed there.
+        // The last latency bucket has no upper bound. If a response landed there, normal requests
+        // could exceed any limit.
         let limit = if Some(longest) >= highest_bound {
             NO_LIMIT
         } else if self.has_long_polls() {

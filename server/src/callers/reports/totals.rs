@@ -24,7 +24,7 @@ use trimtab_registry::view::ServiceView;
 use crate::callers::reports::drained_groups::DrainedGroups;
 use crate::callers::reports::hang_limits::HangLimits;
 
-/// Per-service limit on tracked instances, and separately on tracked identities.
+/// Each service tracks at most this many instances, and at most this many caller identities.
 const TRACKED_ENTRIES_MAX: usize = COUNTED_INSTANCES_MAX;
 
 /// This replica's request totals.
@@ -142,7 +142,7 @@ impl Reports {
             .into_iter()
             .map(|(subject, requests)| (subject, requests.into()))
             .collect();
-        // A drained group is expected to be unreachable, so don't count that against it.
+        // A drained group is expected to be unreachable, so clear its `unreachable` count.
         for (subject, ReportedLoad { load, .. }) in &mut loads {
             if load.unreachable > 0 && self.is_drained(now, subject) {
                 load.unreachable = 0;
@@ -243,8 +243,8 @@ impl Reports {
 
     /// Updates which of a service's groups are drained.
     ///
-    /// `is_served` is whether every active group has a ready instance. If so, and no drain is being
-    /// tracked, this skips counting the instances.
+    /// `is_served` means that every active group has a ready instance. If it's true and no drain is
+    /// being tracked, returns without counting the instances.
     pub fn update_drains(&self, now: Duration, service: &Service, is_served: bool) {
         let mut drained = self.drained.lock();
         let mut groups = match drained.remove(service.name()) {
@@ -325,7 +325,8 @@ impl Reports {
         response
     }
 
-    /// Builds a response from each named service's `rows`, omitting services that have none.
+    /// Builds a response by calling `rows` for each service in `names`. Services with no rows are
+    /// omitted.
     fn response(
         &self,
         names: &[ServiceName],
@@ -354,8 +355,8 @@ impl Reports {
 // === impl ServiceTotals ===
 
 impl ServiceTotals {
-    /// Updates the service's tracked methods from a report, and drops evicted methods from its
-    /// groups.
+    /// Updates the service's set of tracked methods from a report. Methods evicted from the set are
+    /// also removed from each group's totals.
     fn update_methods(&mut self, now: Duration, table: &Table) {
         if !self.methods.record(now, table) {
             return;

@@ -8,8 +8,8 @@ use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::route::Route;
 use trimtab_registry::view::ServiceView;
 
-/// Records which parts of a service changed between two revisions, but not their new values, which
-/// come from the later view. Consecutive steps can be merged.
+/// The parts of a service that changed between two revisions. The new values aren't stored here,
+/// and must be read from the later view. Consecutive steps can be merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Step {
     /// Revision of the old view.
@@ -28,8 +28,8 @@ pub struct Step {
     pub groups: BTreeSet<GroupName>,
     /// Instances that were added, removed or changed.
     pub instances: BTreeMap<InstanceId, Extent>,
-    /// Whether acks can be delayed because no command waits for them. True if instances only joined
-    /// or changed without operator involvement.
+    /// Whether this is a routine change, in which instances only joined or changed without operator
+    /// involvement. No command waits for a routine change, so callers can delay their acks.
     pub is_routine: bool,
 }
 
@@ -112,8 +112,8 @@ impl Step {
     }
 }
 
-/// Returns whether an instance change is routine. Removals, drains and operator overrides aren't,
-/// because commands wait for callers to acknowledge them.
+/// Returns whether an instance change is routine, meaning that no command waits for callers to
+/// acknowledge it. Removals, drains and operator overrides are not routine.
 fn is_routine(before: Option<&Arc<Instance>>, after: Option<&Arc<Instance>>) -> bool {
     let set_by_operator =
         |instance: &Instance| (instance.force_drained, instance.capacity_override);

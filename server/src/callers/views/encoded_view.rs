@@ -13,10 +13,10 @@ use crate::callers::views::delta::Step;
 use crate::callers::views::encode::{self, Encoded};
 use crate::long_work;
 
-/// Number of steps that the history can hold however small the view is. Callers that are further
-/// behind than the history get a full view.
+/// Even the smallest view may keep this many steps of history for building deltas. A caller whose
+/// revision predates the history gets a full view.
 ///
-/// Large views change more often and cost more to send, so they may keep more: up to
+/// Large views change more often and cost more to send, so they may keep up to
 /// `instances / STEP_HISTORY_DIVISOR` steps.
 const STEPS_MIN: usize = 64;
 
@@ -24,14 +24,14 @@ const STEPS_MIN: usize = 64;
 /// saves little over a full view.
 const STEP_HISTORY_DIVISOR: usize = 2;
 
-/// The number of instance changes that the history can hold however small the view is.
+/// Even the smallest view may keep this many instance changes in its delta history.
 const STEP_INSTANCES_MIN: usize = 16;
 
 /// Size limit for a view's delta cache. Once it's full, callers that need an uncached delta get the
 /// full view.
 const DELTAS_BYTES_MAX: usize = 8 << 20;
 
-/// The instance count at which encoding a view takes milliseconds.
+/// A view with at least this many instances takes milliseconds to encode.
 const LARGE_VIEW_INSTANCES: usize = 1_000;
 
 /// Approximate time to send a delta to one caller.
@@ -44,8 +44,8 @@ const ACK_DELAY_MAX: Duration = Duration::from_millis(500);
 /// and a longer delay lets a single ack cover many updates.
 const ROUTINE_ACK_FACTOR: u32 = 10;
 
-/// Returns how long callers should delay their acks, so that the acks don't compete with sending
-/// the update to all `caller_count` callers.
+/// Returns how long callers should delay their acks. The delay lets the replica finish sending an
+/// update to all `caller_count` callers before it has to handle their acks.
 pub fn ack_after(caller_count: usize) -> Duration {
     let total_send_time = SEND_TIME_PER_CALLER * u32::try_from(caller_count).unwrap_or(u32::MAX);
     total_send_time.min(ACK_DELAY_MAX)
@@ -82,7 +82,7 @@ pub struct PublishedView {
 struct EncoderLocks {
     /// Held while a large view is being encoded.
     encoding: Mutex<()>,
-    /// Queues lookups of a large view that hasn't been encoded yet.
+    /// Makes lookups take turns while a large view is still unencoded.
     lookups: tokio::sync::Mutex<()>,
 }
 
@@ -117,13 +117,13 @@ impl PublishedView {
         }
     }
 
-    /// Inherits the history from `before`, appends the step to this view, and trims the oldest
-    /// steps to fit the limits.
+    /// Copies the history from `before` and appends the changes between `before` and this view.
+    /// Drops the oldest steps if the history exceeds its limits.
     fn extend_history(&mut self, before: &PublishedView) {
         let step = Step::between(&before.view, &self.view);
 
-        // The digest is a sum, so it can be updated incrementally. Leave it uncomputed if no caller
-        // needed the previous one.
+        // The digest is a sum, so it can be updated incrementally. If no caller needed the previous
+        // view's digest, don't compute this view's digest yet either.
         if let Some(digest) = before.digest.get() {
             let digest = digest
                 .wrapping_sub(before.partial_digest(&step))

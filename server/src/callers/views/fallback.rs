@@ -22,12 +22,12 @@ use trimtab_registry::name::GroupName;
 use trimtab_registry::route::Route;
 use trimtab_registry::view::ServiceView;
 
-/// A group's SUSPECT instances are excluded as long as at least `1 / PANIC_THRESHOLD_DIVISOR` of
-/// its capacity is READY. Matches the client crate.
+/// A group's SUSPECT instances get no traffic as long as at least `1 / PANIC_THRESHOLD_DIVISOR` of
+/// the group's capacity is READY. The client crate uses the same threshold.
 const PANIC_THRESHOLD_DIVISOR: u64 = 2;
 
-/// How many of a level's instances must be SUSPECT before they're presumed alive. They must also
-/// make up more than half of its capacity.
+/// A fallback level's SUSPECT instances are presumed alive if there are at least this many and they
+/// make up more than half of the level's capacity.
 const TRUSTED_SUSPECTS_MIN: usize = 3;
 
 /// How a service's traffic is split among its groups after fallback.
@@ -149,13 +149,14 @@ impl<'a> CoveredGroup<'a> {
     }
 }
 
-/// Returns the first level with any capacity.
+/// Returns the most preferred fallback level that has any capacity.
 fn first_level(groups: &[CoveredGroup<'_>], capacity: impl Fn(&CoveredGroup<'_>) -> u64) -> Level {
     let with_capacity = groups.iter().filter(|group| capacity(group) > 0);
     Destination::among(with_capacity.map(|group| (group, group.level))).level
 }
 
-/// Returns whether so much of a level is SUSPECT that a network partition is the likely cause.
+/// Returns whether a fallback level has so many SUSPECT instances that a network partition is the
+/// likely cause.
 fn should_trust_suspects(groups: &[CoveredGroup<'_>], level: Level) -> bool {
     let groups_at_level = || groups.iter().filter(|group| group.level == level);
     let members = groups_at_level().flat_map(|group| &group.members);

@@ -8,7 +8,8 @@ use trimtab_registry::name::ServiceName;
 
 use crate::callers::views::notifier::Notifier;
 
-/// Callers woken per batch, which bounds how many updates an unrelated request can queue behind.
+/// The number of callers to wake at a time. This limits how many updates can be queued ahead of an
+/// unrelated request.
 const WAKE_BATCH: usize = 64;
 
 /// A listener's sort key: the client's port and a sequence number. Sorting by port wakes a
@@ -67,7 +68,7 @@ impl Listeners {
         self.by_position.is_empty()
     }
 
-    /// Records a service change. Returns `true` if it starts a new pass.
+    /// Records a service change. Returns `true` if this starts a new pass over the listeners.
     pub(super) fn record_change(&mut self) -> bool {
         if let Some(pass) = &mut self.pass {
             pass.needs_rerun |= pass.next > Position::default();

@@ -8,8 +8,8 @@ use futures_util::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
 use trimtab_registry::name::ServiceName;
 
-/// Wakes a watch stream's task and tells it which services changed, so that its work scales with
-/// changes rather than subscriptions.
+/// Wakes a watch stream's task and tells it which services changed, so the task doesn't have to
+/// check every subscription.
 #[derive(Debug, Default)]
 pub struct Notifier {
     waker: AtomicWaker,

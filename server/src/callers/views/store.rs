@@ -75,8 +75,8 @@ impl Views {
         })
     }
 
-    /// Wakes the callers of changed services, in batches so that other requests don't queue behind
-    /// thousands of updates.
+    /// Wakes the callers of changed services. Callers are woken in batches, so that other requests
+    /// don't queue behind thousands of updates.
     pub async fn run(&self) {
         let wake = async {
             loop {
@@ -89,8 +89,8 @@ impl Views {
         tokio::join!(wake, self.refresh_groups());
     }
 
-    /// Periodically refreshes group views whose callers have stopped reading, so that they don't
-    /// each pin an old view in memory.
+    /// Periodically recomputes stale group views. Otherwise, each group whose callers had stopped
+    /// reading would keep an old view in memory.
     async fn refresh_groups(&self) {
         loop {
             sleep(REFRESH_INTERVAL).await;
@@ -216,8 +216,8 @@ impl Views {
         notifier: &Arc<Notifier>,
     ) -> Subscription {
         let listener = Arc::new(Listener::new(service, notifier));
-        // An unknown name may refer to a group, so start the entry out stale to make the first read
-        // compute its view.
+        // An unknown name may refer to a group. Create the entry as stale, so that the first read
+        // computes the group's view.
         let unknown = || WatchedService::new(1);
 
         // Add the listener while holding the entry lock, so that `remove_if_unused` can't remove the
@@ -340,7 +340,7 @@ impl Views {
         };
         let before = latest.as_ref().and_then(|published| published.present());
 
-        // Log before waking callers, so that this event precedes their acks.
+        // Log before waking callers, so that this log line appears before the lines for their acks.
         debug!(
             %service,
             revision = view.revision.0,
@@ -383,7 +383,8 @@ impl Views {
         drop(before);
     }
 
-    /// Queues an entry's callers to be woken, unless it's already queued.
+    /// Adds `watched` to the queue of services whose callers need waking, unless it's already
+    /// there.
     fn wake(&self, watched: Arc<WatchedService>) {
         let has_started = watched.listeners().record_change();
         if has_started {
@@ -445,7 +446,8 @@ impl WatchedService {
         mem::replace(&mut *latest, Arc::new(published))
     }
 
-    /// Installs a newer group view, unless a service has taken the name in the meantime.
+    /// Installs a newer group view, unless a real service named `GROUP.SERVICE` has been created in
+    /// the meantime.
     fn advance(&self, published: Published) {
         let mut latest = self.latest.write();
         if latest.revision() < published.revision() && !latest.is_service() {

@@ -36,8 +36,8 @@ pub struct Leases {
     /// The current Raft term, if this replica is the leader.
     leading: Option<u64>,
     leader_term: LeaderTerm,
-    /// All leases, each with its next scheduled check. Routine keepalives don't touch the schedule:
-    /// the check notices the renewal and reschedules itself.
+    /// All leases, each with its next scheduled check. A routine keepalive doesn't reschedule the
+    /// check. Instead, the check finds that the lease was renewed and schedules a later check.
     pub(super) leases: LeaseTable,
     /// Number of leases that are suspect in the applied state.
     suspects: usize,
@@ -163,8 +163,8 @@ impl Leases {
                 continue;
             };
             for key in stats.reset() {
-                // Due leases have no scheduled check. Put them at the front of the queue in case
-                // this replica is reelected.
+                // A lease that's due for removal has no scheduled check. Schedule a check at the
+                // front of the queue, in case this replica is reelected.
                 self.leases.schedule_check(&key, LeaseTime::default());
             }
         }
@@ -229,7 +229,7 @@ impl Leases {
             .collect()
     }
 
-    /// Returns the leases whose removal `protection` is delaying.
+    /// Returns the leases that are due for removal but held back by `protection`.
     pub(crate) fn delayed_by(&self, protection: &MassExpiry) -> Vec<LeaseKey> {
         match self.stats.get(&protection.service) {
             Some(stats) => stats.due_in(&protection.scope),
@@ -309,8 +309,8 @@ impl Leases {
         self.leases.schedule_check(key, now);
     }
 
-    /// Modifies a lease, keeping the statistics in sync. If it was due for removal, schedules
-    /// another check.
+    /// Modifies a lease, keeping the statistics in sync. A lease that was due for removal is
+    /// scheduled to be checked again.
     fn update(&mut self, key: &LeaseKey, change: impl FnOnce(&mut Lease)) {
         let Some(lease) = self.leases.get_mut(key) else {
             return;
@@ -350,8 +350,8 @@ impl Leases {
                 return;
             };
 
-            // The no-op update moves the lease into the current term, so that a new leader doesn't
-            // measure the TTL from before its election.
+            // Although this closure does nothing, `update` moves the lease into the current term.
+            // That stops a new leader from counting time before its election against the TTL.
             self.update(&key, |_| {});
             let Some(lease) = self.leases.get(&key) else {
                 continue;
@@ -409,7 +409,8 @@ impl Leases {
         stats.add_due(lease.stats_entry().domain, since, lease.ttl(), key);
     }
 
-    /// Marks a lease as having a proposal in flight, and schedules a retry in case it is lost.
+    /// Marks a lease as having a proposal in flight, and schedules a retry in case the proposal is
+    /// lost.
     fn track_proposal(&mut self, now: LeaseTime, key: &LeaseKey, mark: impl FnOnce(&mut Lease)) {
         self.leases
             .schedule_check(key, now.after(self.settings.retry));

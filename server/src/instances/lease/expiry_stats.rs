@@ -14,7 +14,8 @@ use crate::instances::lease::mass_expiry_guard::{MassExpiry, Scope, Tally};
 /// One lease's contribution to the statistics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StatsEntry {
-    /// The lease's failure domain, or `None` if it is draining or its removal is already proposed.
+    /// The lease's failure domain. `None` if the instance is draining or the leader has already
+    /// proposed removing it.
     pub(crate) domain: Option<FailureDomain>,
     /// Whether the instance has stopped sending keepalives.
     pub(crate) stale: bool,
@@ -68,7 +69,7 @@ impl FailureDomain {
     }
 }
 
-/// Mass-expiry protection for one scope, which may have timed out.
+/// The state of mass-expiry protection for one scope. It can remain after the protection times out.
 #[derive(Clone, Copy, Debug)]
 struct Protection {
     since: LeaseTime,
@@ -84,10 +85,10 @@ impl Protection {
 
 /// Lease statistics for one service.
 ///
-/// Mass-expiry protection counts stale leases rather than expired ones, which lets it see the whole
-/// outage before the first removal. Instances that fail together sent their last keepalives within
-/// a third of the TTL of each other and become suspect after two thirds, so all are stale by the
-/// time the first expires.
+/// Mass-expiry protection counts stale leases rather than expired leases, so it sees the whole
+/// outage before the first removal. When instances fail together, their last keepalives are at most
+/// a third of the TTL apart. Each lease becomes suspect after two thirds of the TTL, so all of them
+/// are stale by the time the first lease expires.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiryStats {
     leases: u32,
@@ -95,8 +96,8 @@ pub(crate) struct ExpiryStats {
     /// Leases due for removal, ordered by when they became due.
     due: BTreeMap<Option<FailureDomain>, BTreeSet<(LeaseTime, LeaseKey)>>,
     protections: BTreeMap<Scope, Protection>,
-    /// The longest TTL among the due leases, which is how long a live instance may take to send a
-    /// keepalive once the network recovers.
+    /// The longest TTL among the leases due for removal. Once the network recovers, a live instance
+    /// may take this long to send a keepalive.
     longest_ttl: Duration,
 }
 
@@ -192,7 +193,7 @@ impl ExpiryStats {
         keys
     }
 
-    /// Returns `true` if there are no due leases or protections.
+    /// Returns `true` if no lease is due for removal and no scope has mass-expiry protection.
     pub(crate) fn is_idle(&self) -> bool {
         self.due.is_empty() && self.protections.is_empty()
     }
@@ -205,8 +206,8 @@ impl ExpiryStats {
         due.map(|(_, key)| key).collect()
     }
 
-    /// Takes up to `count` due leases that are either unprotected or have been delayed for the
-    /// maximum time.
+    /// Takes up to `count` leases that are due for removal. A lease under mass-expiry protection is
+    /// only taken once its removal has been delayed for the maximum time.
     pub(crate) fn take_due(
         &mut self,
         now: LeaseTime,
@@ -304,8 +305,8 @@ impl ExpiryStats {
         }
     }
 
-    /// Returns the active protections, omitting any whose leases are all covered by earlier
-    /// entries.
+    /// Returns the active mass-expiry protections. Scopes overlap, so a protection is omitted if
+    /// earlier entries in the list already cover all of its leases.
     pub(crate) fn mass_expiries(
         &self,
         service: &ServiceName,

@@ -107,7 +107,8 @@ impl Forwarder {
     pub async fn run(mut self, lessor: Arc<LessorTask>, handle: Handle, peers: Peers) {
         while let Some(first) = self.0.recv().await {
             let batch = self.collect_batch(first).await;
-            // Dropping an undelivered batch reports the failure to its streams.
+            // If delivery fails, dropping the batch closes its response channels, so the waiting
+            // streams see the failure.
             if let Some(lost) = deliver(&batch, &lessor, &handle, &peers).await {
                 batch.respond(&lost);
             }
@@ -134,10 +135,10 @@ impl Forwarder {
     }
 }
 
-/// Sends a batch to the leader and returns the lost leases, or `None` on timeout.
+/// Sends a batch to the leader. Returns the leases that no longer exist, or `None` on timeout.
 ///
-/// If the leader changes, the in-flight attempt is abandoned in favor of the new leader, since the
-/// old one may never respond.
+/// If the leader changes during an attempt, the batch is resent to the new leader, since the old
+/// leader may never respond.
 async fn deliver(
     batch: &Batch,
     lessor: &LessorTask,
@@ -204,8 +205,8 @@ async fn wait_for_leadership_change(
     }
 }
 
-/// Renews the batch locally if this replica is the leader, and otherwise sends it to `leader`.
-/// Returns the lost leases, or `None` if the attempt failed.
+/// Renews the batch locally if this replica is the leader, and otherwise sends the batch to
+/// `leader`. Returns the leases that no longer exist, or `None` if the attempt failed.
 async fn try_deliver(
     leader: Option<ReplicaId>,
     request: &ForwardKeepalivesRequest,

@@ -94,8 +94,8 @@ impl Streams {
         true
     }
 
-    /// Refreshes whether an operator has drained the lease's instance. Returns `true` if that
-    /// changed.
+    /// Records whether an operator has drained the lease's instance. Returns `true` if the drain
+    /// state changed.
     fn update_drained(&mut self, registry: &Registry, key: &LeaseKey) -> bool {
         let service = registry.service(&key.service);
         let instance = service.and_then(|service| service.instance(&key.instance));
@@ -147,8 +147,8 @@ impl KeepaliveStreams {
         self.notices_tx.subscribe()
     }
 
-    /// Filters `leases` to those that need an immediate keepalive because another process
-    /// registered their address.
+    /// Returns the subset of `leases` whose address has been registered by another process. These
+    /// leases need an immediate keepalive.
     pub fn displaced_leases<'a>(
         &self,
         leases: impl Iterator<Item = &'a LeaseKey>,
@@ -156,10 +156,11 @@ impl KeepaliveStreams {
         self.lessor.displaced_leases(leases)
     }
 
-    /// Wakes the streams after a role change if any instance's address has been reused.
+    /// Handles a change in this replica's Raft role by waking the streams, if any instance's
+    /// address has been reused.
     ///
-    /// A new leader hasn't seen earlier keepalives, so those instances must send another to keep
-    /// their leases.
+    /// A new leader hasn't seen earlier keepalives, so an instance whose address was reused must
+    /// send another keepalive to keep its lease.
     pub fn on_role_changed(&self) {
         if !self.lessor.lock().displaced_leases().is_empty() {
             self.wake_streams();
@@ -210,8 +211,8 @@ impl KeepaliveStreams {
         drained.cloned().collect()
     }
 
-    /// Returns the instance IDs that were taken over repeatedly in the last minute, with their
-    /// counts.
+    /// Returns the instance IDs that were re-registered repeatedly in the last minute, and how many
+    /// times each was replaced.
     pub fn contested_ids(&self, service: &ServiceName) -> Vec<(InstanceId, usize)> {
         self.streams()
             .takeovers
@@ -235,9 +236,9 @@ impl KeepaliveStreams {
     /// Closes a keepalive stream, reporting the first `broken_count` entries of `leases` to the
     /// leader as broken.
     ///
-    /// Leases that have moved to another local stream are skipped. Nothing is reported just after a
-    /// process pause, because the instances will have failed over to other replicas and a new
-    /// leader may not know that yet.
+    /// Leases that have moved to another local stream are skipped. Nothing is reported if this
+    /// process has just resumed from a pause. In that case the instances will have failed over to
+    /// other replicas, and a new leader may not have seen their keepalives yet.
     pub fn close_stream(&self, stream: StreamId, leases: Vec<LeaseKey>, broken_count: usize) {
         let mut streams = self.streams();
         streams.open_count = streams.open_count.saturating_sub(1);
@@ -403,7 +404,7 @@ impl KeepaliveStreams {
                 service = %key.service,
                 instance = %key.instance,
                 lease = %key.lease,
-                "keepalive stream broke"
+                "keepalive stream disconnected"
             );
         }
 

@@ -28,13 +28,13 @@ pub struct Lessor {
     late_steps: u32,
 }
 
-/// A step longer than this means that the process stalled. Keepalives may still be buffered in its
-/// sockets, so nothing expires in that step. Set to 1.5 times
+/// If more than this time passes between lease checks, the process has stalled. Keepalives may
+/// still be waiting in socket buffers, so the late check expires nothing. Set to 1.5 times
 /// [`crate::instances::lease::lessor_task::CHECK_INTERVAL`].
 const LATE_STEP_THRESHOLD: Duration = Duration::from_millis(150);
 
-/// After this many consecutive late steps (about ten seconds), the machine is assumed to be slow
-/// rather than stalled, and expiry resumes.
+/// After this many consecutive late checks (about ten seconds), the machine is assumed to be slow
+/// rather than stalled, and leases can expire again.
 const LATE_STEPS_MAX: u32 = 50;
 
 impl Lessor {
@@ -79,8 +79,9 @@ impl Lessor {
     /// Gives every lease a full TTL, as after an election. Call this before each check while the
     /// replica can't serve.
     ///
-    /// A replica that can't serve rejects keepalives. It usually loses leadership too, but if it
-    /// doesn't, it has no way to tell which instances are still alive.
+    /// A replica that can't serve rejects keepalives, so it can't tell which instances are alive.
+    /// It usually loses leadership too, and this method covers the case where it remains the
+    /// leader.
     pub fn on_not_serving(&mut self) {
         if let Some(term) = self.leading {
             self.leases.become_leader(self.clock.now(), term);
@@ -90,8 +91,8 @@ impl Lessor {
     /// Renews leases whose keepalives arrived through replica `via`. Returns the unknown leases, or
     /// `None` if this replica isn't the leader.
     ///
-    /// A deposed leader may not know that it has been replaced, so only treat a lease as lost if it
-    /// is still unknown after a linearizable read.
+    /// This replica may have lost leadership without knowing. Only report a lease as lost if the
+    /// lease is still unknown after a linearizable read.
     pub fn renew(&mut self, via: ReplicaId, leases: &[LeaseKey]) -> Option<Vec<LeaseKey>> {
         self.leading?;
         Some(self.leases.renew(self.clock.now(), via, leases))
@@ -132,7 +133,7 @@ impl Lessor {
         self.leases.mass_expiries(self.clock.now())
     }
 
-    /// Returns the leases whose removal `protection` is delaying.
+    /// Returns the leases that are due for removal but held back by `protection`.
     pub(crate) fn delayed_by(&self, protection: &MassExpiry) -> Vec<LeaseKey> {
         self.leases.delayed_by(protection)
     }

@@ -25,8 +25,8 @@ use crate::wall_clock;
 
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Delay before the next check when the previous command was full. The gap lets other writes
-/// through.
+/// Delay before the next lease check when the previous command hit its size limit. The delay gives
+/// other writes a chance to commit.
 pub const BACKLOG_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum number of instances or protections to log per check.
@@ -37,8 +37,8 @@ const LOGGED_MAX: usize = 8;
 pub struct LessorTask {
     lessor: Mutex<Lessor>,
     pauses: Mutex<PauseDetector>,
-    /// Cached from the latest check, so that client requests don't contend with Raft for the
-    /// `lessor` lock.
+    /// The active mass-expiry protections as of the latest check. They're cached so that client
+    /// requests don't contend with Raft for the `lessor` lock.
     mass_expiries: ArcSwap<Vec<MassExpiry>>,
 }
 
@@ -99,8 +99,8 @@ impl LessorTask {
         self.lock().renew(via, &missing)
     }
 
-    /// Filters `leases` to those that need an immediate keepalive because another process
-    /// registered their address.
+    /// Returns the subset of `leases` whose address has been registered by another process. These
+    /// leases need an immediate keepalive.
     pub fn displaced_leases<'a>(
         &self,
         leases: impl Iterator<Item = &'a LeaseKey>,

@@ -9,8 +9,9 @@ use trimtab_registry::replica::ReplicaId;
 
 use super::LeaseSettings;
 
-/// A replica's stale leases are only protected if they make up at least `1 / REPLICA_SCOPE_DIVISOR`
-/// of the service, since one replica may handle just a few instances of a large service.
+/// One replica may receive keepalives from just a few instances of a large service. Its stale
+/// leases therefore only trigger protection if they make up at least `1 / REPLICA_SCOPE_DIVISOR` of
+/// the service's leases.
 const REPLICA_SCOPE_DIVISOR: u64 = 4;
 
 /// A set of instances that could become unreachable together.
@@ -65,13 +66,13 @@ pub struct MassExpiry {
     pub stale: u32,
     /// Total number of leases in the scope, excluding draining instances.
     pub leases: u32,
-    /// Other scopes that all delayed leases share.
+    /// Scopes other than `scope` that also contain every delayed lease.
     pub common: Vec<Scope>,
     pub age: Duration,
     /// Maximum time until the protection ends.
     pub ends_in: Duration,
-    /// Whether the scope is back below the threshold, giving the remaining instances one more TTL
-    /// to send a keepalive.
+    /// Whether the number of stale leases is back below the threshold. If so, the remaining
+    /// instances get one more TTL to send a keepalive.
     pub is_recovering: bool,
 }
 
@@ -97,7 +98,7 @@ impl MassExpiry {
     /// Returns an operator-facing explanation of why removals are delayed, and for how long.
     pub fn reason(&self) -> String {
         let mut reason = format!(
-            "{} of {} instances{} stopped sending keepalives together",
+            "{} of {} instances{} stopped sending keepalives at the same time",
             self.stale,
             self.leases,
             scope_text(&self.scope)

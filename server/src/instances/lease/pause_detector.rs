@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The shortest gap that counts as a pause, matching how long instances wait before failing over to
-/// another replica.
+/// The shortest gap between calls that counts as a pause. Instances wait this long before failing
+/// over to another replica.
 ///
-/// A pause is also reported for this long after it ends, while the replica closes the connections
-/// that those instances abandoned.
+/// `was_paused` also keeps returning `true` for this long after a pause. During that time, the
+/// replica closes the connections that the instances abandoned.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]

@@ -140,7 +140,8 @@ impl Lease {
         }
     }
 
-    /// Returns `true` if the lease is suspect (or proposed to be) and hasn't been renewed since.
+    /// Returns `true` if the lease has been marked suspect, or the leader has proposed marking it,
+    /// and no keepalive has arrived since.
     pub(crate) fn is_stale(&self) -> bool {
         let flags = self.flags();
         flags.suspect_pending || (flags.suspect_since.is_some() && !flags.needs_revival)
@@ -237,7 +238,7 @@ impl Lease {
         }
     }
 
-    /// Sets a deadline for the next keepalive, keeping any earlier one.
+    /// Requires a keepalive by time `by`, unless an earlier deadline is already set.
     ///
     /// Does nothing and returns `false` if `via` is set but the lease was last renewed through a
     /// different replica.

@@ -11,7 +11,7 @@ use trimtab_registry::instance::LeaseKey;
 use super::clock::LeaseTime;
 use crate::instances::lease::state::{Lease, NextCheck};
 
-/// How far the heap may grow beyond two entries per lease before it is compacted.
+/// The `checks` heap is compacted when it holds more than two entries per lease plus this many.
 const STALE_CHECKS_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
 //! Reconciles a service's instances with the set sent by a source.
 //!
-//! Whether the source may write to the service is replicated state, so the state machine checks
-//! that permission.
+//! A source's permission to write to a service is part of the replicated state, so it's checked by
+//! the state machine rather than here.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -160,7 +160,7 @@ impl SourceWriter {
     ) -> Result<(), Status> {
         let handle = &self.cluster.raft;
 
-        // Plan the command first, to keep no-ops out of the log.
+        // Do a dry run first, so that a command that changes nothing isn't written to the Raft log.
         let plan = move |registry: &Registry| {
             let command = Command::SyncInstances(chunk);
             registry.plan(&command).map(|outcome| (command, outcome))
@@ -188,7 +188,7 @@ impl SourceWriter {
     }
 
     /// Returns `true` if the instance belongs to this source and the stream has a complete view of
-    /// its namespace.
+    /// the instance's namespace.
     fn may_remove(&self, service: &ServiceName, id: &InstanceId) -> bool {
         let Some(instance) = self.registered_instance(service, id) else {
             return false;

@@ -39,9 +39,9 @@ fn conflict_alarm(conflict: &AddressConflict) -> Option<Alarm> {
         holder.group(),
     );
 
-    // Only suggest a drain if the holder registered from the address's own host. Without this
-    // check, a service could trick operators into draining another's instances by registering their
-    // addresses.
+    // Only suggest a drain if `holder` registered from the host that has this address. Otherwise,
+    // one service could register another service's addresses and trick operators into draining the
+    // real instances.
     let action = if holder.may_take_address() {
         action(Verb::Drain, service, id.as_str())
     } else {
@@ -60,10 +60,10 @@ fn conflict_alarm(conflict: &AddressConflict) -> Option<Alarm> {
     })
 }
 
-/// Builds the alarm for an unverified claim to an address.
+/// Builds the alarm for a registration that claims another instance's address without proof.
 ///
-/// The claim may be false, so the alarm names who made it and asks the operator to check before
-/// draining a live instance.
+/// The claim may be false. The alarm therefore names the client that made the claim, and asks the
+/// operator to check before draining a live instance.
 fn claim_alarm(claim: &UnprovenClaim) -> Alarm {
     let (service, earlier) = &claim.earlier;
     let (later_service, later) = &claim.later;
@@ -80,8 +80,8 @@ fn claim_alarm(claim: &UnprovenClaim) -> Alarm {
 
     let drain = format!("trimtab instance drain {service} {id}");
     let (advice, next_step) = if earlier.suspect_since().is_some() {
-        // The lease expires within one TTL, so limit the drain to that. An indefinite drain would
-        // still apply after the process restarts.
+        // The lease expires within one TTL, so suggest a drain that lasts one TTL. An indefinite
+        // drain would still apply after the process restarts.
         let seconds = earlier.ttl().as_millis().div_ceil(1_000);
         (
             format!("{id} has stopped sending keepalives. If it has exited, drain it"),

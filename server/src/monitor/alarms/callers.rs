@@ -29,8 +29,8 @@ pub(crate) struct CallerFacts<'a> {
     pub(crate) count: CallerCount,
     /// Lagging callers to name in the message. Empty when listing multiple services.
     pub(crate) lagging: &'a [CallerLag<'a>],
-    /// A representative caller whose rejection is quoted. Callers of the same kind reject updates
-    /// for the same reason.
+    /// One of the callers that rejected an update, to quote in the alarm. One example is enough,
+    /// because callers of the same kind reject updates for the same reason.
     pub(crate) rejection: Option<&'a CallerAck>,
 }
 

@@ -22,7 +22,8 @@ const CHANGES_MAX: usize = 5;
 /// The incidents found in a set of services.
 pub(in crate::monitor) struct Incidents {
     degraded: AlarmsByService,
-    /// Maps each service whose errors are only a symptom to its likely cause.
+    /// The likely cause for each service whose errors are only a symptom of another service's
+    /// problem.
     causes: BTreeMap<ServiceName, LikelyCause>,
 }
 
@@ -62,9 +63,9 @@ fn degradation(service: &DescribeResponse, now: Timestamp) -> Option<AlarmSummar
         .min()?;
 
     // A service's releases share their dependencies, so when only one release is failing, that
-    // release is probably at fault. This reasoning only holds while traffic is split. A release
-    // with all the traffic is compared against requests from before the switch, and a dependency
-    // may have started failing since then.
+    // release is probably at fault. This only holds while traffic is split. Once one release has
+    // all the traffic, its errors are compared with the errors from before the switch, and a
+    // dependency may have started failing since then.
     let is_split = service.route().weights.len() > 1;
     let has_own_cause = service.alarms.iter().any(|alarm| match alarm.kind() {
         AlarmKind::ReleaseHighErrorRate => is_split,
@@ -123,8 +124,9 @@ impl Incidents {
 
     /// Annotates a service's alarms with its role in an incident.
     ///
-    /// For a symptom, the error rate alarms point to the likely cause. For any other service, the
-    /// first health alarm lists the services it affects and any recent changes to it or to them.
+    /// If the service's errors are a symptom of another service's problem, its error rate alarms
+    /// name the likely cause. Otherwise, its first health alarm lists the affected services, plus
+    /// recent changes to this service and the affected services.
     pub(in crate::monitor) fn explain(
         &self,
         service: &mut DescribeResponse,

@@ -25,7 +25,7 @@ const DAY_SECONDS: u64 = 86_400;
 /// The latest Unix time that can be formatted, at the end of the year 9999.
 const TIMESTAMP_MAX: u64 = 253_402_300_799;
 
-/// How long before expiration an unrenewed certificate's alarm becomes critical.
+/// A certificate's renewal alarm becomes critical this long before the certificate expires.
 const CRITICAL_SECONDS: u64 = 7 * DAY_SECONDS;
 
 /// Returns the highest severity among the certificate alarms for this replica and its clients.
@@ -41,7 +41,7 @@ pub(crate) fn highest_severity(monitor: &Monitor) -> Severity {
         .unwrap_or_default()
 }
 
-/// Returns a single alarm that summarizes all certificate alarms in the service list.
+/// Summarizes all certificate alarms as one alarm, for display in the service list.
 pub(in crate::monitor) fn summary(highest: Severity) -> Option<Alarm> {
     let (kind, message) = match highest {
         Severity::Unspecified => return None,
@@ -138,8 +138,8 @@ pub(crate) fn file_alarms(monitor: &Monitor) -> Vec<Alarm> {
     alarms
 }
 
-/// Returns alarms for client certificates, soonest expiration first, followed by those for the
-/// replicas' TLS settings. `now` is Unix time in seconds.
+/// Returns alarms for client certificates, ordered by expiration, then alarms for the replicas' TLS
+/// settings. `now` is Unix time in seconds.
 pub(crate) fn cluster_alarms(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm> {
     let clients = certificates::expiring_clients(replicas);
     let listed = clients.iter().take(LISTED_MAX);
@@ -213,7 +213,8 @@ fn ca_mismatch_alarm(replicas: &[ReplicaStatus]) -> Option<Alarm> {
     let mut cas = replicas
         .iter()
         .filter_map(|replica| Some((replica.id, &replica.certificates.as_ref()?.ca_keys)))
-        // Older versions don't report their CA keys, which isn't a mismatch.
+        // Older versions don't report their CA keys. Skip those replicas rather than reporting a
+        // mismatch.
         .filter(|(_, keys)| !keys.is_empty());
     let (first, expected) = cas.next()?;
     let (other, _) = cas.find(|(_, keys)| *keys != expected)?;

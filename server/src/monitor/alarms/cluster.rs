@@ -175,8 +175,8 @@ fn connection_limit_alarm(replica: &ReplicaStatus) -> Option<Alarm> {
     })
 }
 
-/// Returns an alarm for a partial partition, where `replica` can't reach peers that the local
-/// replica can.
+/// Returns an alarm for a partial partition, in which some peers are reachable from the local
+/// replica but not from `replica`.
 fn partial_partition_alarm(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<Alarm> {
     let is_reachable = |id: &&u64| {
         replicas

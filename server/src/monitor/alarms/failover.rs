@@ -11,8 +11,8 @@ use super::{action, alarm};
 
 /// Returns an alarm if `link` is in `stale_sources` or has no ready instances.
 ///
-/// A stale link eventually loses its instances. Both states use the same alarm, so it keeps firing
-/// until the link recovers or is denied.
+/// A stale link eventually has its instances removed. Using one alarm for both conditions keeps the
+/// alarm firing until the link recovers or an operator denies the link.
 pub(in crate::monitor) fn unavailable_alarm(
     view: &ServiceView,
     link: &SourceName,

@@ -59,7 +59,8 @@ pub(super) fn capacity_loss_alarm(
     let name = &group.name;
     let ready = group.ready_capacity;
 
-    // Other alarms cover groups with suspect instances or no ready ones.
+    // Skip a group that has suspect instances or has no ready instances, since other alarms cover
+    // those cases.
     let is_small = ready > 0 && group.suspect == 0 && ready * 4 < before * 3;
     is_small.then(|| {
         let message = format!(

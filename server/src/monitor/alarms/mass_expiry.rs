@@ -14,10 +14,10 @@ use crate::monitor::Monitor;
 /// services and zones.
 const REPORTED_MAX: usize = 100;
 
-/// Maximum number of protections that get their own alarm.
+/// At most this many mass expiries get their own alarm. The rest are summarized in one more alarm.
 const LISTED_MAX: usize = 10;
 
-/// Returns this replica's active protections, largest first.
+/// Returns the mass expiries for which this replica is delaying removals, largest first.
 pub(crate) fn delayed_removals(monitor: &Monitor) -> Vec<MassExpiry> {
     let mass_expiries = monitor.instances.lessor.mass_expiries();
     mass_expiries
@@ -27,7 +27,7 @@ pub(crate) fn delayed_removals(monitor: &Monitor) -> Vec<MassExpiry> {
         .collect()
 }
 
-/// Returns this replica's active protections for `services`.
+/// Returns the mass expiries in `services` for which this replica is delaying removals.
 pub(crate) fn delayed_removals_in(monitor: &Monitor, services: &[ServiceName]) -> Vec<MassExpiry> {
     let mass_expiries = monitor.instances.lessor.mass_expiries();
     let requested = mass_expiries
@@ -61,7 +61,7 @@ pub(super) fn service_alarm(mass_expiry: &MassExpiry, now: Timestamp) -> Alarm {
     }
 }
 
-/// Returns alarms for the protections that are active on any replica.
+/// Returns alarms for the mass expiries reported by any replica.
 pub(super) fn cluster_alarms(replicas: &[ReplicaStatus], now: Timestamp) -> Vec<Alarm> {
     let mass_expiries = || replicas.iter().flat_map(|replica| &replica.mass_expiries);
     let listed = mass_expiries().take(LISTED_MAX).map(|mass_expiry| Alarm {

@@ -37,8 +37,8 @@ pub(crate) fn member_alarm(local_id: ReplicaId, member: &OtherMember) -> Alarm {
         receiver,
     } = member;
     let message = format!(
-        "replica {local_id} is a member of two clusters: replica {id} at {address} knows it as replica \
-         {receiver} of cluster {cluster_id:016x}"
+        "replica {local_id} is a member of two clusters: replica {id} at {address} lists it as \
+         replica {receiver} of cluster {cluster_id:016x}"
     );
     Alarm {
         advice: format!(

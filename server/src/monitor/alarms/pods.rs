@@ -53,10 +53,11 @@ fn no_pods_alarm(view: &ServiceView) -> Alarm {
     }
 }
 
-/// Suggests reverting the commit, instead of switching, when traffic falls back to a dark group
-/// started by Argo Rollouts.
+/// Changes the alarm's advice when traffic has fallen back to a dark group started by Argo
+/// Rollouts.
 ///
-/// That group runs the latest commit, and a switch would promote it without canary analysis.
+/// The dark group runs the latest commit, so switching to it would promote that commit without
+/// canary analysis. The alarm suggests reverting the commit instead.
 fn advise_revert(existing: &mut Alarm, view: &ServiceView) {
     let coverage = Coverage::new(view);
     let fallbacks = coverage

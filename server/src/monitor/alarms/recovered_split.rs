@@ -1,4 +1,5 @@
-//! The alarm for a canary that may have been left without its rollout after data loss (pure).
+//! The alarm for a traffic split that was recovered after data loss (pure). The split may belong to
+//! a canary whose rollout was lost.
 
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::notice::Verb;

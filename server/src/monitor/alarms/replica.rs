@@ -18,8 +18,8 @@ const QUOTA_ALARM_PERCENT: u64 = 80;
 /// How long the Raft loop may be blocked before an alarm fires.
 const BLOCKED_THRESHOLD: Duration = Duration::from_secs(2);
 
-/// Returns the alarms that can't be derived from `ReplicaStatus`. They are sent to peers alongside
-/// it.
+/// Returns the alarms that can't be derived from `ReplicaStatus`. This replica sends them to its
+/// peers together with its status.
 pub(crate) fn local(monitor: &Monitor) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     alarms.extend(logs_diverged_alarm(&monitor.cluster.raft.status().borrow()));

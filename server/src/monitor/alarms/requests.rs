@@ -16,11 +16,12 @@ use trimtab_registry::view::ServiceView;
 
 use super::{action, alarm};
 
-/// Extra margin, as a fraction of all traffic, before a group counts as receiving too much.
+/// A group only counts as receiving too much traffic if its share exceeds twice its weight by this
+/// margin, a fraction of all traffic.
 const SHARE_TOLERANCE: f64 = 0.01;
 
-/// Converts a finding to an alarm. `rollback_advice` may later replace a suggested rollback that
-/// wouldn't help.
+/// Converts an error rate or latency finding to an alarm. If the alarm suggests a rollback that
+/// wouldn't help, `rollback_advice` replaces the suggestion later.
 pub(crate) fn from_finding(service: &ServiceName, finding: Finding) -> Alarm {
     let group = finding.subject.group().or(finding.only_release.as_ref());
     let mut raised = Alarm {

@@ -61,8 +61,8 @@ pub(super) fn adjust(alarm: &mut Alarm, service: &ServiceName, stored: &StoredSt
     }
 }
 
-/// Returns `true` if `group` is the canary in a live rollout that overrides the signal behind this
-/// alarm.
+/// Returns `true` if `group` is the canary in a live rollout, and the rollout's plan ignores or
+/// sets a custom threshold for the signal corresponding to `kind`.
 fn may_be_intended(kind: AlarmKind, group: &str, stored: &StoredState) -> bool {
     let signals: &[&str] = match kind {
         AlarmKind::ReleaseHighErrorRate => &["error-rate", "success-rate"],

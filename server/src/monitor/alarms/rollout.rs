@@ -13,7 +13,7 @@ use trimtab_rollout::stored_checkpoint;
 use super::{action, alarm, command};
 use crate::convert;
 
-/// Time allowed on top of the check timeout for a deploy job to start the check and report its
+/// Extra time added to the check timeout, so that a deploy job can start the check and report the
 /// result.
 const CHECK_GRACE: Duration = Duration::from_secs(5);
 
@@ -119,8 +119,8 @@ pub(in crate::monitor) fn bypass_alarm(rollout: &Rollout, service: &Service) -> 
 
 /// Returns `true` if a live rollout's own analysis makes `alarm` redundant.
 ///
-/// `release_high_error_rate` and `release_high_latency` are kept, because a rollout may be unable
-/// to act and takes several minutes to fail a slow canary.
+/// `release_high_error_rate` and `release_high_latency` are never redundant. The rollout may be
+/// unable to act on the problem, and it needs several minutes to fail a slow canary.
 pub(super) fn is_replaced_by_rollout(alarm: &Alarm) -> bool {
     alarm.kind() == AlarmKind::TrafficSplitMismatch
 }

@@ -29,8 +29,8 @@ pub(super) fn outdated_alarm(view: &ServiceView, reported: &Route) -> Alarm {
 /// Returns alarms for weighted groups with no ready instances, explaining where their traffic goes
 /// and how to recover.
 ///
-/// `has_successes` is whether callers still report successful requests, which can happen over
-/// existing connections to instances that aren't ready.
+/// `has_successes` means that callers still report successful requests. Requests can still succeed
+/// over existing connections to instances that aren't ready.
 pub(super) fn alarms(view: &ServiceView, has_successes: bool) -> Vec<Alarm> {
     let coverage = Coverage::new(view);
     let Some(gap) = RouteGap::find(view, &coverage, has_successes) else {
@@ -45,8 +45,8 @@ struct RouteGap<'a> {
     coverage: &'a Coverage<'a>,
     /// Weighted groups with no ready instances. Never empty.
     missing: Vec<&'a CoveredGroup<'a>>,
-    /// Groups that are receiving traffic. This includes a missing group if its suspect instances
-    /// are in use.
+    /// Groups that are receiving traffic. A group in `missing` also appears here if traffic is
+    /// going to its suspect instances.
     serving: Vec<&'a CoveredGroup<'a>>,
     /// Whether callers still report successful requests.
     has_successes: bool,
@@ -99,7 +99,8 @@ impl<'a> RouteGap<'a> {
         }
     }
 
-    /// Builds the alarm for a missing group that contains the drained `instance`.
+    /// Builds the alarm for a group that has no ready instances and contains the drained
+    /// `instance`.
     fn drained_alarm(&self, instance: &Instance) -> Alarm {
         let missing = join_names(&self.missing);
         let effect = if self.serving.is_empty() {
@@ -160,10 +161,11 @@ impl<'a> RouteGap<'a> {
         self.build_alarm(message, &advice, switch)
     }
 
-    /// Builds an alarm for each missing group whose traffic has moved to other weighted groups.
+    /// Builds an alarm for each group that has no ready instances and whose traffic has moved to
+    /// other weighted groups.
     fn replaced_group_alarms(&self) -> Vec<Alarm> {
-        // Don't suggest a switch while several groups are serving, because it would discard their
-        // split.
+        // A switch sends all traffic to one group. Don't suggest it while several groups are
+        // serving, because the split between them would be lost.
         let switch = if self.serving.len() == 1 {
             switch_action(self.view, self.coverage)
         } else {
@@ -180,13 +182,15 @@ impl<'a> RouteGap<'a> {
 
     /// Builds the alarm for traffic falling back to local groups that have no weight.
     fn fallback_group_alarm(&self) -> Alarm {
-        // The serving groups are ready, so a switch is only ruled out if they are retiring.
+        // The groups now receiving traffic have ready instances. If no switch is possible, those
+        // groups must be retiring.
         let Some(switch) = switch_action(self.view, self.coverage) else {
             let message = format!("{}, which is being torn down", self.moved_text());
             return self.build_alarm(message, &self.start_advice(), None);
         };
 
-        // Missing groups have no ready instances, so any capacity comes from suspect ones.
+        // The groups in `missing` have no ready instances, so any capacity they have comes from
+        // suspect instances.
         let has_suspect = self.missing.iter().any(|group| group.capacity > 0);
         if !has_suspect {
             return self.build_alarm(self.moved_text(), "To make this permanent", Some(switch));
@@ -202,7 +206,8 @@ impl<'a> RouteGap<'a> {
         self.build_alarm(message, &advice, Some(switch))
     }
 
-    /// Builds an alarm covering all missing groups. `group` is only set if exactly one is missing.
+    /// Builds one alarm for all the groups in `missing`. The alarm's `group` field is only set if
+    /// there's exactly one such group.
     fn build_alarm(&self, message: String, advice: &str, action: Option<Action>) -> Alarm {
         let kind = if self.coverage.level == Level::Remote {
             AlarmKind::FailedOver

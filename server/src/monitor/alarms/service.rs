@@ -139,8 +139,8 @@ fn adapt_to_failing_requests(alarms: &mut Vec<Alarm>, view: &ServiceView, groups
         return;
     };
 
-    // Just after a switch, both the service and the new release can raise an error rate alarm. Keep
-    // only one if they suggest the same rollback.
+    // Just after a switch, both the service and the new release can raise an error rate alarm. If
+    // both alarms suggest the same rollback, drop the release's alarm.
     if let Some(advised) = failing.action.clone() {
         alarms.retain(|alarm| {
             alarm.kind() != AlarmKind::ReleaseHighErrorRate

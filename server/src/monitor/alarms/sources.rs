@@ -21,8 +21,8 @@ pub(in crate::monitor) fn is_stale(source: &SourceStatus) -> bool {
         || stale_alarms(source, Timestamp::UNIX_EPOCH).next().is_some()
 }
 
-/// Returns `true` if `source` is a link. Stale links are reported by each service's failover alarm
-/// instead.
+/// Returns `true` if `source` is a link. A stale link is reported by each service's failover alarm,
+/// rather than by a stale source alarm.
 fn is_link(source: &str) -> bool {
     SourceName::parse(source).is_ok_and(|name| name.is_link())
 }
@@ -68,7 +68,7 @@ fn namespace_alarm(source: &str, namespace: &StaleNamespace, now: Timestamp) -> 
     let message = format!("source {source} {cause}");
     Some(Alarm {
         details: vec![format!(
-            "The registry is still serving its last known {}, and new Pods get no traffic",
+            "The registry is still serving its last known {}, and new Pods receive no traffic",
             pluralize(instances, "instance")
         )],
         advice: advice.to_owned(),
@@ -89,7 +89,7 @@ fn source_alarm(source: &SourceStatus, now: Timestamp) -> Option<Alarm> {
     } = source;
     let effect = format!(
         "The registry is still serving its last known {}, including any that have exited, and \
-         new Pods get no traffic",
+         new Pods receive no traffic",
         pluralize(instances, "instance")
     );
 
@@ -154,12 +154,14 @@ pub(in crate::monitor) fn service_alarms(
 pub(super) fn guessed_route_alarm(view: &ServiceView) -> Option<Alarm> {
     let group = view.route.weights.only()?;
     let message = format!(
-        "the route is a guess: {group} got all traffic because it has the oldest ready instance"
+        "the route was chosen automatically: {group} receives all traffic because it has the \
+         oldest ready instance"
     );
     Some(Alarm {
         group: group.to_string(),
         advice: format!(
-            "Several groups appeared together, so switch to the intended one. To confirm {group}"
+            "Several groups registered at the same time, so switch to the intended one. To \
+             confirm {group}"
         ),
         action: action(Verb::Switch, &view.service, group.as_str()),
         ..alarm(AlarmKind::RouteUnconfirmed, message)

@@ -10,13 +10,15 @@ use super::event::{self, Event};
 use crate::monitor::alarm_tracker::{AlarmChange, AlarmKey, Change};
 use crate::monitor::alarms::causes;
 
-/// How long to hold an error alarm while the load reports that identify its cause arrive.
+/// How long to delay an alarm about failing requests, so that load reports can arrive and identify
+/// the cause.
 ///
-/// This also spans two load history periods, enough to tell whether an instance only looks faulty
-/// because callers ejected the others.
+/// The delay also spans two load history periods. That's long enough to tell whether an instance
+/// only looks faulty because callers ejected the other instances.
 const ROOT_CAUSE_DELAY: Duration = Duration::from_millis(4_500);
 
-/// How long a symptom may outlast its cause before it gets its own notification.
+/// An alarm caused by another service gets its own notification if it's still firing this long
+/// after the cause resolves.
 const SYMPTOM_GRACE: Duration = Duration::from_secs(20);
 
 /// Time allowed after an election for callers and sources to reconnect and report their problems to
@@ -34,13 +36,14 @@ const QUEUED_MAX: usize = 8;
 pub(super) struct AlarmQueue {
     /// Unsent transitions, oldest first.
     waiting: BTreeMap<String, VecDeque<AlarmChange>>,
-    /// Alarms that have been sent as firing. The resolved event repeats the same text, so that
-    /// receivers can match the two.
+    /// Alarms whose firing event has been sent. The resolved event repeats the same text, so that
+    /// receivers can match it to the firing event.
     sent: BTreeMap<String, Alarm>,
-    /// Suppressed symptoms, each with the last time its cause was known to be firing.
+    /// Alarms that are suppressed because another service's alarm explains them. Each value is the
+    /// last time that the other service's alarm was known to be firing.
     suppressed: BTreeMap<String, Timestamp>,
-    /// Alarms that predate the election, each with the earliest time it may be reported as
-    /// resolved.
+    /// Alarms that were already firing when this replica became the leader. Each value is the
+    /// earliest time at which the alarm may be reported as resolved.
     inherited: BTreeMap<String, Timestamp>,
 }
 
@@ -49,7 +52,7 @@ pub(super) struct AlarmQueue {
 enum Decision {
     Send,
     Wait,
-    /// Hold the event, and drop it if the opposite transition arrives and cancels it out.
+    /// Hold the event. If the alarm returns to its previous state in the meantime, drop the event.
     Suppress,
 }
 
@@ -62,16 +65,16 @@ impl AlarmQueue {
             // This replica is the leader, so a `NoLeader` alarm is probably left over from before
             // its election.
             AlarmKind::NoLeader => false,
-            // No rollout event covers a rollout that is stuck waiting for a deploy job that has
-            // exited.
+            // A rollout can get stuck waiting for a deploy job that has exited. There's no rollout
+            // event for that situation, so send the alarm.
             AlarmKind::CheckOverdue => true,
             // A broken failover causes no errors, so it would otherwise go unnoticed until an
             // outage.
             AlarmKind::FailoverUnavailable => true,
-            // A canary is watched by its rollout or deploy script, so only notify once the release
-            // has all the traffic. The alarm usually resolves after a rollback has removed that
-            // traffic, so send the resolved event whenever there was a firing event, regardless of
-            // weight.
+            // A canary is watched by its rollout or deploy script, so only send a firing event once
+            // the release has all the traffic. The alarm usually resolves after a rollback has
+            // moved the traffic away. The resolved event therefore ignores the weight, and is sent
+            // whenever there was a firing event.
             AlarmKind::ReleaseHighErrorRate | AlarmKind::ReleaseHighLatency => match changed.change
             {
                 Change::Resolved => self.is_firing(&subject),
@@ -105,10 +108,9 @@ impl AlarmQueue {
         }
     }
 
-    /// Dequeues the next due event for each subject that isn't `busy_subjects`.
+    /// Dequeues the next due event for each subject that isn't in `busy_subjects`.
     ///
-    /// `current` holds the alarms firing at `status_at`, and is used to send each alarm's latest
-    /// text.
+    /// `current` holds the alarms firing at `status_at`, and supplies each alarm's latest text.
     pub(super) fn pop_due<'a>(
         &mut self,
         status_at: Timestamp,
@@ -140,8 +142,8 @@ impl AlarmQueue {
                 queue.pop_front();
                 events.push(self.mark_sent(subject, changed, current.clone()));
             } else if decision == Decision::Suppress && queue.len() >= 2 {
-                // Keep an inherited alarm's resolved event, because the previous leader may have
-                // reported it as firing.
+                // If the alarm was already firing before this replica became the leader, keep its
+                // resolved event. The previous leader may have sent the firing event.
                 let dropped = if changed.change == Change::AlreadyFiring {
                     1
                 } else {
@@ -170,8 +172,8 @@ impl AlarmQueue {
 
         let mut service_alarms = current.filter(|other| other.service == changed.alarm.service);
         match (changed.change, changed.alarm.kind()) {
-            // If the outage continues under a different alarm, don't report a resolution until the
-            // receiver has been told about that alarm.
+            // The outage may be continuing under a different alarm. Hold this resolved event until
+            // the other alarm has been sent to the receiver.
             (Change::Resolved, ServiceDown | FailedOver) => service_alarms.any(|other| {
                 matches!(other.kind(), ServiceDown | FailedOver | GroupDown)
                     && !self.sent.contains_key(&event::alarm_subject(other))
@@ -194,9 +196,9 @@ impl AlarmQueue {
             };
         }
 
-        // An incident is only sent once, so wait for the load reports (one per caller per second)
-        // that reveal its cause and symptoms. `abs_diff` guards against the wall clock going
-        // backward.
+        // Each incident produces only one notification, so first wait for load reports to reveal
+        // the cause and symptoms. Each caller sends one report per second. `abs_diff` guards
+        // against the wall clock going backward.
         let age = status_at.abs_diff(changed.at);
         match changed.alarm.kind() {
             AlarmKind::HighErrorRate | AlarmKind::ServiceDown | AlarmKind::ReleaseHighErrorRate
@@ -209,7 +211,8 @@ impl AlarmQueue {
         }
     }
 
-    /// Suppresses a symptom while its cause has been sent and is still firing.
+    /// Decides whether to send an alarm that may be a symptom of another service's alarm. The
+    /// symptom is suppressed if the other alarm has been sent and is still firing.
     fn decide_symptom(&mut self, subject: &str, alarm: &Alarm, status_at: Timestamp) -> Decision {
         let is_cause = |other: &Alarm| {
             !alarm.likely_cause.is_empty()
@@ -217,14 +220,14 @@ impl AlarmQueue {
                 && causes::is_health_alarm(other)
         };
 
-        // The receiver already knows about the incident from its cause.
+        // The alarm for the cause has been sent, so the receiver already knows about this incident.
         if self.sent.values().any(is_cause) {
             self.suppressed.insert(subject.to_owned(), status_at);
             return Decision::Suppress;
         }
 
-        // The cause's event is still queued. Hold the symptom until it's known whether that event
-        // will be sent.
+        // The alarm for the cause is still queued. Hold this alarm until it's clear whether the
+        // cause will be sent.
         let mut oldest = self.waiting.values().filter_map(VecDeque::front);
         if oldest
             .any(|other| is_cause(&other.alarm) && status_at.abs_diff(other.at) < SYMPTOM_GRACE)
@@ -232,8 +235,8 @@ impl AlarmQueue {
             return Decision::Wait;
         }
 
-        // No notification covers this alarm now. If it was suppressed earlier, give it time to
-        // resolve before sending it separately.
+        // No other notification covers this alarm now. If the alarm was suppressed earlier, give it
+        // time to resolve before sending a separate notification.
         match self.suppressed.get(subject) {
             Some(cause_seen_at) if status_at.abs_diff(*cause_seen_at) < SYMPTOM_GRACE => {
                 Decision::Suppress
@@ -271,8 +274,8 @@ fn current_version<'a>(alarm: Alarm, current: impl Iterator<Item = &'a Alarm>) -
         .unwrap_or(alarm)
 }
 
-/// Copies advice into a service-wide error alarm from the release or instance alarm that explains
-/// it, since that alarm isn't sent.
+/// Adds advice to a service-wide error rate alarm. The advice is copied from a release or instance
+/// alarm that explains the errors, because that more specific alarm isn't sent to the webhook.
 fn with_advice<'a>(mut alarm: Alarm, mut current: impl Iterator<Item = &'a Alarm>) -> Alarm {
     if alarm.kind() == AlarmKind::HighErrorRate
         && alarm.action.is_none()

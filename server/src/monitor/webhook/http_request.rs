@@ -28,10 +28,11 @@ const REQUESTS_MAX: usize = 8;
 /// Minimum key length allowed by Standard Webhooks.
 const KEY_BYTES_MIN: usize = 24;
 
-/// How long a failed request or dropped event is reported, unless it is cleared sooner.
+/// How long to keep reporting a failed request or dropped event, unless the failure is cleared
+/// sooner.
 const FAILURE_RETENTION: Duration = Duration::from_secs(60 * 60);
 
-/// Statuses with which a receiver rejects the payload itself.
+/// HTTP statuses meaning that the payload itself was rejected, so retrying can't help.
 const PERMANENT_STATUSES: [StatusCode; 3] = [
     StatusCode::BAD_REQUEST,
     StatusCode::PAYLOAD_TOO_LARGE,

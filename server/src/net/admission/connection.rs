@@ -81,18 +81,19 @@ impl Admission {
 }
 
 impl Connection {
-    /// Records any callers on this connection as shed. Call this when closing it to free resources.
+    /// Records that this connection's callers, if any, were dropped to shed load. Call this when
+    /// closing the connection to free resources.
     pub(crate) fn record_lost_callers(&self) {
         if let Some(protocol) = self.subscribed.get() {
             self.record_shed(*protocol);
         }
     }
 
-    /// Records that a caller was shed. This prevents `--wait` from succeeding, since the caller is
-    /// still using its old routes.
+    /// Records that a caller was rejected or disconnected to shed load. The caller is still using
+    /// its old routes, so `--wait` must not report success.
     pub(super) fn record_shed(&self, protocol: Protocol) {
-        // Ignore anonymous clients, or anyone who can reach the port could make every `--wait`
-        // fail.
+        // Ignore anonymous clients. If they counted, anyone who can reach the port could make every
+        // `--wait` fail.
         if self.client.subject != Subject::Anonymous {
             self.admission.callers.record_shed(protocol);
         }

@@ -16,8 +16,8 @@ use crate::net::admission::rejection::AdmissionError;
 /// Maximum message nesting depth. Matches prost's limit.
 const DEPTH_MAX: usize = 100;
 
-/// Initial size of a stream's request buffer. Kept small because every caller has one and most
-/// requests are acks.
+/// Initial size of a stream's request buffer. Every caller needs a buffer and most requests are
+/// just acks, so the size is kept small.
 const BUFFER_BYTES: usize = 128;
 
 /// A model of a message type's memory use after decoding.

@@ -9,11 +9,12 @@ use trimtab_registry::limits::INSTANCES_MAX;
 /// File descriptors reserved for data files, peer connections, DNS and scrapes.
 const RESERVED_FILES: u64 = 224;
 
-/// Length of the accept queue. When a replica fails, all of its callers reconnect simultaneously.
+/// Length of the accept queue. The queue must absorb the burst that occurs when another replica
+/// fails and all of its callers reconnect.
 pub(crate) const BACKLOG: u32 = 1_024;
 
-/// Connections that tenants can't use, so that an operator can still connect to revoke a
-/// misbehaving tenant.
+/// Number of connections held back from unprivileged clients (tenants). If a tenant uses up the
+/// rest, an operator can still connect and revoke its identity.
 const RESERVED_CONNECTIONS: usize = 512;
 
 /// Connections reserved for each peer's host. A replica only needs two, but callers on the same
@@ -66,8 +67,8 @@ pub(crate) fn tenant_connections_max(connections_max: usize) -> usize {
 
 /// Returns the limit on concurrent TLS handshakes for all ports except the HTTP port.
 ///
-/// Anyone can start a handshake without a certificate, so they're budgeted only a tenth of the
-/// memory limit.
+/// Handshakes may only use a tenth of the memory limit, because anyone can start one without a
+/// certificate.
 pub(crate) fn handshakes_max(memory_limit: Option<usize>) -> usize {
     let fitting = memory_limit.unwrap_or(usize::MAX) / 10 / HANDSHAKE_BYTES;
     fitting.clamp(HANDSHAKES_MIN, HANDSHAKES_MAX)
@@ -93,12 +94,12 @@ pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for ping responses and blocked writes.
 ///
-/// A stalled caller may resume and keep using a stale route, so it must still count as connected
-/// while it's stalled. This timeout is therefore deliberately long.
+/// The timeout is deliberately long, so that a stalled caller still counts as connected. Such a
+/// caller may resume and keep sending traffic with a stale route.
 pub(crate) const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(145);
 
-/// Idle time before TCP keepalive probes start. These detect hosts that vanish before their first
-/// request, when HTTP/2 pings aren't yet active.
+/// Idle time before TCP keepalive probes start. HTTP/2 pings aren't active until a client's first
+/// request, so the probes are needed to detect a host that disappears before then.
 pub(crate) const TCP_KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 
 /// Maximum number of concurrent streams per connection. Set high because a proxy may multiplex many
@@ -111,16 +112,17 @@ pub(crate) const XDS_STREAMS_MAX: u32 = 100;
 
 /// The HTTP/2 connection window, which bounds unread request data.
 ///
-/// h2 allows one queued small frame per 512 bytes of window and closes connections that exceed
-/// that. A burst of 1,000 requests needs 1 MiB.
+/// h2 also derives its limit on queued small frames from the window, allowing one frame per 512
+/// bytes. It closes connections that exceed the limit. A burst of 1,000 requests needs a 1 MiB
+/// window.
 pub(crate) const RECEIVE_WINDOW_BYTES: u32 = 1 << 20;
 
 /// Per-stream send buffer size. A single large message can exceed it, because messages are buffered
 /// whole.
 pub(crate) const SEND_BUFFER_BYTES: usize = 64 << 10;
 
-/// Unsent response bytes above which a client is considered slow. Only enforced under memory
-/// pressure.
+/// A client is considered slow once more than this many response bytes are waiting to be sent to
+/// it. Only enforced under memory pressure.
 pub(crate) const UNSENT_BYTES_MAX: usize = 1 << 20;
 
 /// How long a slow client has to catch up before it's disconnected under critical memory pressure.
@@ -152,7 +154,7 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 // === Per-identity limits ===
 
-/// A unary request's weight is 1, plus 1 for each multiple of this size.
+/// Request bytes per unit of quota weight. A unary request weighs `1 + size / BYTES_PER_WEIGHT`.
 pub(crate) const BYTES_PER_WEIGHT: usize = 512;
 
 /// Cap on a single request's weight, so that a large request leaves room for others.
@@ -161,10 +163,10 @@ pub(crate) const WEIGHT_MAX: usize = 1_024;
 /// Maximum total weight of in-flight unary requests, including queued ones.
 pub(crate) const IN_FLIGHT_WEIGHT_MAX: usize = 8_192;
 
-/// Maximum total weight of concurrently running changes and long reads.
+/// Maximum total weight of the changes and long reads that one identity can run concurrently.
 ///
-/// These use queues shared by all identities. A higher limit would barely improve registration
-/// throughput.
+/// These requests are limited because they go through queues shared by all identities. A higher
+/// limit would barely improve registration throughput.
 pub(crate) const RUNNING_WEIGHT_MAX: usize = 64;
 
 /// The weight that a long read counts toward [`RUNNING_WEIGHT_MAX`].
@@ -173,26 +175,27 @@ pub(crate) const LONG_READ_WEIGHT: usize = 16;
 /// Estimated memory per subscription, meaning a watched service or an xDS resource name.
 pub(crate) const SUBSCRIPTION_BYTES: usize = 1 << 10;
 
-/// The base cost of a stream, in subscriptions.
+/// Number of subscriptions charged to an identity's quota just for opening a stream.
 pub(crate) const STREAM_SUBSCRIPTIONS: usize = 8;
 
-/// The cost of an ack or event stream, in subscriptions. These are expensive because they
-/// repeatedly query every replica.
+/// Number of subscriptions charged to an identity's quota for an ack or event stream. These streams
+/// are expensive because they repeatedly query every replica.
 pub(crate) const ACKS_SUBSCRIPTIONS: usize = 64;
 
-/// Maximum number of concurrent ack collections, each of which holds a list of all callers in
-/// memory.
+/// Maximum number of requests per identity that can collect acks concurrently. Each request holds a
+/// list of all callers in memory.
 pub(crate) const ACK_COLLECTIONS_MAX: usize = 32;
 
 /// Maximum number of leases across all keepalive streams. Leaves room for stale streams that linger
 /// after an instance reconnects.
 pub(crate) const LEASES_MAX: usize = 3 * INSTANCES_MAX;
 
-/// Maximum number of tasks in Tokio's run queue. A lower limit would batch fewer responses into
-/// each socket write.
+/// Maximum number of tasks that one identity can have in Tokio's run queue. With a lower limit,
+/// fewer responses would be batched into each socket write.
 pub(crate) const RUNNABLE_TASKS_MAX: usize = 64;
 
-/// Returns the per-identity subscription limit, sized to half the memory limit and at most 1 GiB.
+/// Returns the per-identity subscription limit. One identity's subscriptions may use half of the
+/// memory limit, up to 1 GiB.
 pub(crate) fn subscriptions_max(memory_limit: Option<usize>) -> usize {
     (memory_limit.unwrap_or(usize::MAX) / 2).min(1 << 30) / SUBSCRIPTION_BYTES
 }

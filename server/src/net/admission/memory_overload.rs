@@ -57,7 +57,8 @@ pub(crate) async fn watch_memory(admission: Arc<Admission>) {
             warn!(
                 used_mib,
                 limit_mib,
-                "memory use is near the limit; rejecting new callers. Give the replica more memory"
+                "memory use is near the limit; rejecting new callers. Increase the replica's \
+                 memory"
             );
         } else if current == MemoryPressure::Normal {
             info!(
@@ -97,8 +98,8 @@ pub(super) fn shed_new_callers(
     }
 
     connection.record_shed(protocol);
-    // An xDS client would keep retrying on the same connection. Close it to force a failover,
-    // unless a subscription was already admitted on it.
+    // A rejected xDS client keeps retrying on the same connection, so close the connection to force
+    // a failover. Leave it open if it has already carried an admitted subscription.
     if matches!(protocol, Protocol::Xds) && connection.subscribed.get().is_none() {
         connection.client.shutdown.cancel();
     }

@@ -39,8 +39,8 @@ pub(crate) enum Kind {
     LongRead,
     /// A unary request that goes through Raft.
     Change,
-    /// A small request that waits on other processes, such as for acks from all replicas or for a
-    /// scrape.
+    /// A small request that waits on other processes, for example to collect acks from all replicas
+    /// or to scrape metrics.
     Follow,
     /// A stream that delivers route updates to a caller. Rejected under memory pressure.
     Subscription(Protocol),
@@ -140,7 +140,8 @@ impl Method {
 
     /// Returns whether responses are exempt from throttling under memory pressure.
     ///
-    /// Without TLS, the method is the only sign that a client is an operator or a replica.
+    /// Without TLS, operators and replicas can only be recognized by the methods they call, so
+    /// those methods are exempt.
     pub(super) fn is_essential(&self) -> bool {
         self.kind == Keepalive
             || matches!(

@@ -1,6 +1,7 @@
 //! Per-identity resource quotas.
 //!
-//! All of an identity's connections to a replica share one quota, so opening more doesn't raise it.
+//! All of an identity's connections to a replica share one quota, so a client gains nothing by
+//! opening more connections.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -22,10 +23,10 @@ use crate::net::admission::limits::{
 };
 use crate::net::admission::rejection::AdmissionError;
 
-/// A tenant's quota.
+/// The resource quota for one unprivileged client identity (a tenant).
 ///
-/// Requests that would exceed a [`Resource`] limit are rejected, whereas the semaphores make
-/// requests wait.
+/// A request that would exceed a [`Resource`] limit is rejected. The other limits are semaphores,
+/// so a request that reaches one of them waits instead.
 #[derive(Debug)]
 pub(crate) struct Quota {
     /// Current usage, indexed by [`Resource`].
@@ -84,8 +85,8 @@ impl Quota {
 
     /// Runs `task`, limiting how many of this identity's tasks are runnable at a time.
     ///
-    /// Tokio runs tasks in the order they were woken, so without a limit, one identity's keepalive
-    /// could queue behind thousands of another's streams.
+    /// Tokio runs tasks in the order they were woken. Without a limit, an identity with thousands
+    /// of streams could fill the run queue and delay other identities' keepalives.
     pub(crate) async fn run_task<F: Future>(&self, task: F) -> F::Output {
         let mut task = pin!(task);
         let mut runnable = PollSemaphore::new(Arc::clone(&self.runnable));
@@ -94,8 +95,8 @@ impl Quota {
             if let Some(_permit) = permit.take() {
                 return task.as_mut().poll(context);
             }
-            // Yield while holding the permit, so that it accounts for the task's time in the run
-            // queue.
+            // A permit stands for a place in the run queue. Acquire one and then yield, so that the
+            // task holds the permit while it's queued.
             permit = Some(ready!(runnable.poll_acquire(context)));
             context.waker().wake_by_ref();
             Poll::Pending

@@ -16,7 +16,8 @@ const REASON: &str = "trimtab-rejection-reason";
 /// The reason that a request was rejected.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum AdmissionError {
-    // Don't echo the path, because HPACK lets a client repeat a long one in just a few bytes.
+    // Don't include the path in the error. HPACK lets a client repeat a long path in just a few
+    // bytes, so tiny requests could produce large responses.
     #[error("unknown method or path")]
     UnknownMethod,
     #[error(
@@ -113,8 +114,8 @@ impl RejectionMetrics {
         }
     }
 
-    /// Counts a status if it's a rejection. Rejections from handlers carry no [`REASON`], so theirs
-    /// is inferred from the code.
+    /// Counts a status if it's a rejection. Handlers don't set the [`REASON`] trailer, so the
+    /// reason for a handler's rejection is inferred from the status code.
     pub(super) fn count_status(&self, code: Code, metadata: &HeaderMap) {
         if code == Code::Ok {
             return;

@@ -1,8 +1,8 @@
 //! Middleware that buffers unary request bodies, enforcing a size limit and a timeout.
 //!
-//! tonic decodes a message before waiting for the end of the stream. By leaving streams open, a
-//! client could otherwise pin thousands of decoded messages in memory, each up to 200 times its
-//! encoded size.
+//! tonic decodes a message first and then waits for the stream to end. Without this middleware, a
+//! client could leave streams open to pin thousands of decoded messages in memory. A decoded
+//! message can be up to 200 times its encoded size.
 
 use std::mem;
 use std::task::{Context, Poll};
@@ -27,8 +27,8 @@ use crate::net::admission::methods::{Api, Kind, Method};
 use crate::net::admission::rejection::AdmissionError;
 use crate::net::admission::unknown_fields;
 
-/// A generic shape for unary requests. It allows 8,192 fields, while valid requests have at most
-/// 1,000.
+/// The model used to estimate the decoded size of any unary request. It allows 8,192 fields, and
+/// valid requests have at most 1,000.
 static REQUEST_SHAPE: Shape = Shape {
     field_bytes: 1_024,
     nested: &[],
@@ -90,7 +90,8 @@ where
         }
     };
 
-    // The HTTP API rejects unknown fields when it parses the JSON.
+    // Only gRPC requests need this check, because the HTTP API rejects unknown fields when it
+    // parses the JSON.
     if method.api == Api::Grpc
         && method.is_operator_change()
         && let Some(message) = uncompressed_message(&received)

@@ -27,15 +27,17 @@ pub(crate) struct ResponseBody {
     span: Option<StreamSpan>,
 }
 
-/// The span of a streaming response, which is polled after its handler has returned.
+/// The tracing span for a streaming response. The response needs its own span because it outlives
+/// its handler.
 ///
-/// Boxed to keep bodies small while debug logging is off.
+/// The span is boxed to keep `ResponseBody` small while debug logging is off.
 pub(super) struct StreamSpan(Box<Span>);
 
 // === impl StreamSpan ===
 
 impl StreamSpan {
-    /// Opens a child of the current span, if this kind of method streams and the span is enabled.
+    /// Opens a child of the current span. Returns `None` if `kind` isn't a streaming method or
+    /// debug spans are disabled.
     pub(super) fn open(kind: Kind) -> Option<Self> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 

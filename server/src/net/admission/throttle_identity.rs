@@ -42,8 +42,8 @@ where
     }
 
     fn call(&mut self, call: ClassifiedRequest<Body>) -> Self::Future {
-        // Exempt probes. They have no certificate, so they would share a quota with other clients
-        // on the same host, which could exhaust it.
+        // Probes are exempt from quotas. Clients without a certificate share one quota per host, so
+        // another client on the probe's host could otherwise use it up.
         let quota = if call.method.access == Access::Probe {
             None
         } else {
@@ -70,7 +70,8 @@ async fn throttle<S>(
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
 {
-    // Unary requests hold their permit until the response is ready, and streams until they close.
+    // A unary request holds its permit until the response is ready. A stream holds its permit until
+    // the stream closes.
     let subscriptions = match kind {
         Kind::Lookup | Kind::LongRead | Kind::Change | Kind::Peer => {
             let bytes = request.body().size_hint().lower() as usize;

@@ -1,7 +1,7 @@
 //! Rejects operator changes that set fields from a newer release.
 //!
-//! prost drops unknown fields while decoding, so the change would otherwise be applied without
-//! them, even if one was a safety check.
+//! prost silently drops unknown fields while decoding. Without this check, the replica would apply
+//! the change but ignore the new fields, even a field that requests a safety check.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;

@@ -7,11 +7,12 @@ use bytes::Bytes;
 
 use crate::net::admission::limits::UNSENT_BYTES_MAX;
 
-/// Frames below this size aren't tracked, which saves an allocation. The send buffer already bounds
-/// their total.
+/// Frames below this size aren't tracked, which saves an allocation per frame. The send buffer
+/// already limits how much memory small frames can use.
 const TRACKED_BYTES_MIN: usize = 1 << 10;
 
-/// A connection's unsent byte count. Buffers shared between connections count in full toward each.
+/// A connection's unsent byte count. If several connections share a buffer, each of them counts the
+/// buffer's full size.
 #[derive(Debug, Default)]
 pub(crate) struct UnsentBytes(Arc<AtomicUsize>);
 

@@ -174,8 +174,8 @@ fn patch_authority(block: &mut [u8]) {
     let Some(comma) = value.iter().position(|byte| *byte == b',') else {
         return;
     };
-    // The length can't change, so replace all punctuation after the first address with dots, which
-    // leaves only one port separator.
+    // Only one port separator may remain, but the value must keep its length. Replace all
+    // punctuation after the first address with dots.
     for byte in &mut value[comma..] {
         if !byte.is_ascii_alphanumeric() {
             *byte = b'.';

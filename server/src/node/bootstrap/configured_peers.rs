@@ -1,8 +1,9 @@
 //! Detects replicas in `--peers` or `--join` that belong to another cluster.
 //!
-//! These flags only determine membership on first startup, so replicas that were restored or
-//! bootstrapped separately never exchange Raft messages. On a mismatch, this replica keeps serving
-//! because it can't tell which cluster is the intended one.
+//! These flags only determine membership on first startup. Replicas that were restored or
+//! bootstrapped separately never exchange Raft messages, so they need this check to notice each
+//! other. If a peer is in another cluster, this replica keeps serving, because it can't tell which
+//! cluster is the intended one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +21,8 @@ use crate::raft::transport::identify_at;
 /// Interval between rounds of `Identify` requests.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Polls the configured `addresses` for their cluster IDs. Current members are skipped, since Raft
-/// messages already reveal a mismatch with them.
+/// Polls the configured `addresses` for their cluster IDs. Current members are skipped, because
+/// their Raft messages already carry a cluster ID.
 pub(crate) async fn check(cluster: Arc<Cluster>, addresses: Vec<String>) {
     let peers = &cluster.peers;
     let local = peers.local();

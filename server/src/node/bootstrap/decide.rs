@@ -38,8 +38,9 @@ pub(super) enum Decision {
 /// Decides what an initial member should do, given all initial members' `addresses` and its peers'
 /// `responses`.
 ///
-/// Creating a cluster requires every initial member, because one that lost its disk could otherwise
-/// vote twice in one term. If any of them already has a cluster, this replica can only join it.
+/// A cluster is only created once every initial member has responded. Otherwise, a member that lost
+/// its disk could start over and vote twice in one term. If a peer already belongs to a cluster,
+/// this replica can only join that cluster.
 pub(super) fn decide_new_cluster(
     replica: &NewReplica,
     addresses: &BTreeMap<ReplicaId, String>,
@@ -215,7 +216,10 @@ fn reason_to_wait(replica: &NewReplica, responses: &[IdentifyResult]) -> String 
                 .iter()
                 .map(|response| match response {
                     Ok(response) => {
-                        format!("the replica at {} has no cluster either", response.address)
+                        format!(
+                            "the replica at {} has not joined a cluster either",
+                            response.address
+                        )
                     }
                     Err(error) => error.clone(),
                 })

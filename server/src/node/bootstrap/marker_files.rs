@@ -7,12 +7,14 @@ use crate::raft::storage::files::CALLERS_FILE;
 use crate::raft::storage::private_files::{replace_file, sync_directory};
 use crate::raft::storage::recovery::files_in;
 
-/// File listing the member addresses that a replica must rejoin after losing its data. It takes
-/// effect on later restarts even without `--join`.
+/// File listing the member addresses of the cluster that this replica must rejoin after losing its
+/// data. While the file exists, the replica tries to rejoin on every restart, even without
+/// `--join`.
 const REJOIN_FILE: &str = "rejoin";
 
-/// File containing the ID of an empty, single-member cluster that this replica created. It's
-/// deleted once that cluster can no longer be abandoned in favor of a former one.
+/// File containing the ID of an empty, single-member cluster that this replica created. While the
+/// file exists, the replica may abandon that cluster to rejoin a former one. The file is deleted
+/// once the new cluster becomes permanent.
 const NEW_REGISTRY_FILE: &str = "new-registry";
 
 #[derive(Clone, Debug)]

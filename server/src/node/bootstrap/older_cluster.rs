@@ -21,8 +21,8 @@ use crate::raft::handle::Handle;
 use crate::raft::other_clusters::{self, OtherMember};
 use crate::raft::transport::{LocalReplica, identify_at};
 
-/// How long after startup a new registry can be abandoned. The limit keeps a misconfigured address
-/// in another cluster from taking down an established registry.
+/// How long after startup a new registry can be abandoned. Without a limit, another cluster that
+/// was mistakenly given this replica's address could take down an established registry.
 const REJOIN_WINDOW: Duration = Duration::from_secs(600);
 
 type Contacts = watch::Receiver<Option<(OtherMember, Instant)>>;
@@ -69,8 +69,8 @@ pub(crate) async fn watch_for_members(
     }
 }
 
-/// Waits for a former cluster's member to make contact, and returns it with that cluster's
-/// addresses. Returns `None` if the local registry is already in use.
+/// Waits for a member of a former cluster to make contact. Returns that member and the former
+/// cluster's addresses, or `None` if the local registry is already in use.
 async fn wait_for_former_cluster(
     handle: &Handle,
     local: &LocalReplica,
@@ -106,8 +106,9 @@ async fn is_in_use(handle: &Handle) -> Result<bool, ProposeError> {
     handle.read(other_clusters::is_in_use).await
 }
 
-/// Returns the addresses in `member`'s cluster after confirming that this replica still belongs to
-/// it, since the message may predate this replica's removal.
+/// Asks `member` whether its cluster still includes this replica and, if so, returns the cluster's
+/// addresses. A Raft message alone isn't proof, because it may have been sent before this replica
+/// was removed.
 async fn members_if_known(member: &OtherMember, local: &LocalReplica) -> Option<Vec<String>> {
     let disk_id = local.contact.disk_id;
     let request = identify_at(

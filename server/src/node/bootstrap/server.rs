@@ -139,7 +139,7 @@ struct BootstrapPeer {
 fn bootstrapping_status(waiting_for: &watch::Receiver<String>) -> Status {
     let waiting_for = waiting_for.borrow();
     Status::unavailable(format!(
-        "this replica has no cluster yet; waiting for {}",
+        "this replica has not joined a cluster yet; waiting for {}",
         *waiting_for
     ))
 }

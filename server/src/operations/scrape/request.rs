@@ -25,8 +25,8 @@ use trimtab_registry::instance::{Instance, Protocol};
 use trimtab_tls::connect::{ClientStream, handshake};
 use trimtab_tls::{Credentials, Expected, Identity};
 
-/// Maximum number of concurrent DNS lookups. Lookups can't be canceled when a scrape times out, so
-/// slow ones could otherwise exhaust the blocking thread pool.
+/// Maximum number of concurrent DNS lookups. A lookup can't be canceled when its scrape times out,
+/// so without a limit, slow lookups could exhaust the blocking thread pool.
 const LOOKUPS_MAX: usize = 16;
 
 /// Read buffer size, which bounds the response headers and the work done between yields.
@@ -233,7 +233,8 @@ impl Connector {
     }
 }
 
-/// Converts an error, dropping its source chain, which could leak bytes from the response.
+/// Converts an error to a `ScrapeError`. The source chain is dropped because it could leak bytes
+/// from the response.
 pub(super) fn request_error(error: impl fmt::Display) -> ScrapeError {
     ScrapeError::Request(error.to_string())
 }

@@ -79,8 +79,9 @@ impl AtomicFile {
 
 /// Follows symlinks to the final target, which doesn't have to exist.
 fn resolve_symlinks(path: &Path) -> io::Result<PathBuf> {
-    // Let the OS resolve the symlink first. It rejects loops and may reject other users' links in
-    // shared directories, a protection that the manual resolution below would bypass.
+    // Let the OS resolve the symlink first. The OS rejects loops, and may reject other users' links
+    // in shared directories. Following the links manually, as we do below, would bypass that
+    // protection.
     if path.is_symlink() {
         path.try_exists()?;
     }

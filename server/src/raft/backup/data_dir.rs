@@ -40,11 +40,11 @@ pub struct Damage {
 }
 
 impl StoppedReplica {
-    /// Reads the snapshot and applies the entire log.
+    /// Reads the snapshot and applies the entire log, including entries that may be uncommitted.
     ///
-    /// There's no way to tell whether the last entries were committed without asking the other
-    /// replicas. Applying them preserves every acknowledged change on this disk, but may also
-    /// include changes whose outcome was unknown.
+    /// Only the other replicas could confirm whether the last entries were committed. Applying
+    /// every entry preserves all acknowledged changes on this disk, but may also include changes
+    /// whose outcome was unknown.
     ///
     /// # Errors
     ///

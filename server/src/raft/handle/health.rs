@@ -32,7 +32,8 @@ impl Handle {
         let _ = self.health().wait_for(condition).await;
     }
 
-    /// Returns `false` if this replica has fallen behind while another one is up to date.
+    /// Returns whether this replica should serve clients. A replica that falls behind keeps serving
+    /// unless another replica is up to date.
     pub(crate) fn can_serve(&self) -> bool {
         self.inner.health.borrow().serving == Serving::Yes
     }
@@ -63,8 +64,8 @@ impl Handle {
             let consensus = status.borrow().clone();
             leaderless_since = holds_since(!consensus.has_leader(), leaderless_since, now);
 
-            // A replica that hasn't caught up since startup isn't ready, so it has no clients to
-            // redirect. Treat it as current to avoid polling peers.
+            // Peers are polled to decide whether to redirect clients. A replica that hasn't caught
+            // up since startup has no clients yet, so treat it as up to date to skip the polling.
             let is_current = !consensus.caught_up || self.leader_if_current().is_some();
             let should_poll = check.observe(now - started, is_current, consensus.is_leader());
             polling_since = holds_since(should_poll, polling_since, now);
@@ -99,8 +100,8 @@ impl Handle {
         }
     }
 
-    /// Returns the time and leader from the latest response by an up-to-date peer, ignoring peers
-    /// that follow this replica.
+    /// Finds the latest heartbeat response from an up-to-date peer, and returns the response's time
+    /// and the leader it names. Responses that name this replica as the leader are ignored.
     fn leader_from_peers(&self) -> Option<(Instant, ReplicaId)> {
         let table = self.inner.peers.table();
         let table = table.borrow();

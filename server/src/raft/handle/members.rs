@@ -42,8 +42,8 @@ impl Handle {
             return Ok(false);
         };
 
-        // The reply is sent mid-round, but the status isn't published until the round ends. Wait
-        // for it so that the new membership is visible on return.
+        // The Raft thread replies mid-round, but doesn't publish its status until the round ends.
+        // Wait for the status, so that the new membership is visible when this method returns.
         let mut status = self.inner.status.clone();
         let is_published =
             |status: &ConsensusStatus| status.applied >= index || status.fatal.is_some();

@@ -1,13 +1,14 @@
 //! Verifies that Raft messages come from cluster members.
 //!
-//! A replica certificate isn't sufficient, because its holder may have been removed or never added.
-//! However, this replica may have missed a membership change, and the new member may now be the
-//! leader. An unknown sender is therefore accepted if it appears in the local configuration or a
-//! known member vouches for it.
+//! A replica certificate doesn't prove membership, because its holder may have been removed or
+//! never added. However, this replica may have missed a membership change, and the new member may
+//! now be the leader. An unknown sender is therefore accepted in three cases:
 //!
-//! An unknown sender is also accepted if no known member responds and they could all have been
-//! replaced while this replica was down. Without this exception the replica could never rejoin, and
-//! a cluster that needs its vote couldn't elect a leader.
+//! - The sender appears in the local configuration.
+//! - A known member vouches for the sender.
+//! - No known member responds, and all of them could have been replaced while this replica was
+//!   down. Rejecting the sender would keep this replica from ever rejoining, and a cluster that
+//!   needs this replica's vote couldn't elect a leader.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -51,7 +52,8 @@ impl Handle {
             return Ok(());
         }
 
-        // Don't trust the configuration for a former member, since it may predate the removal.
+        // A configured peer is normally trusted. Former members are the exception, because the
+        // configuration may have been written before they were removed.
         let is_configured = !was_member && self.inner.peers.is_configured(id);
         if !is_configured {
             // If no member responds, they may all have been replaced (see the module docs).

@@ -61,9 +61,9 @@ impl Handle {
             .collect::<Result<Vec<_>, _>>()?;
         let count = messages.len() as u64;
 
-        // A follower may have missed a membership change, so it replies to any leader or candidate
-        // with a current or later term, even if the disk ID is unfamiliar. A leader knows the full
-        // membership and only replies to known disks.
+        // Decide whether to reply to a sender whose disk ID we don't recognize. A follower may have
+        // missed a membership change, so it replies to any leader or candidate with a current or
+        // later term. A leader knows the full membership, so it only replies to known disk IDs.
         let (term, is_leader) = {
             let status = self.inner.status.borrow();
             (status.term, status.is_leader())
@@ -110,8 +110,8 @@ impl Handle {
         let decoded = decoding.await.map_err(|_| self.not_delivered_error())?;
         let (message, state) = decoded?;
 
-        // Unlike other messages, a snapshot waits for queue capacity, because dropping it would
-        // force the leader to resend all of it.
+        // Other messages are dropped if the queue is full, but a snapshot waits for room.
+        // Otherwise, the leader would have to resend the entire snapshot.
         let mut input = Input::Install {
             from_disk,
             message: Box::new(message),

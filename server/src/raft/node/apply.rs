@@ -61,16 +61,19 @@ impl Replica {
         Some(batch)
     }
 
-    /// Returns whether a membership change has committed beyond the persisted commit index.
+    /// Returns whether a membership change has committed but the commit index on disk doesn't cover
+    /// it yet.
     ///
-    /// A removed member may stop soon after it learns of the change. If this replica then restarted
-    /// and forgot the commit, it would still depend on that member's vote.
+    /// If so, the commit index must be persisted before any peer is told. A removed member may stop
+    /// soon after it learns of its removal. If this replica then restarted with the old commit
+    /// index, it would still need the stopped member's vote.
     fn commits_member_change(&self, committed: &[Entry]) -> bool {
         let not_saved = self.saved_commit + 1..=self.hard_state.commit;
         let is_leader = self.node.raft.state == StateRole::Leader;
         let is_change = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
-        // A leader can announce a commit index before Raft has returned all the entries it covers,
-        // so also check the pending change's index.
+        // `committed` may be incomplete, because a leader can announce a commit index before Raft
+        // has handed us all the entries up to that index. Check the pending membership change's
+        // index as well.
         let commits_pending = is_leader && not_saved.contains(&self.node.raft.pending_conf_index);
         commits_pending
             || committed

@@ -2,12 +2,12 @@
 //!
 //! [`Replica::propose_change`] accepts one change at a time. Replacing a voter uses a joint
 //! configuration, which requires majorities of both the old and new voters. The leader or its
-//! successor leaves that configuration automatically.
+//! successor leaves the joint configuration automatically.
 //!
 //! A change isn't complete until a majority of the new voters have persisted its commit index.
-//! Before that, they may count votes against the old configuration and be unable to elect a leader
-//! if the current one fails. The leader therefore appends an empty entry after applying a change,
-//! since persisting that entry also persists the commit index.
+//! Until then, those voters may still count votes against the old configuration, which could block
+//! an election if the leader fails. To complete a change, the leader appends an empty entry after
+//! applying the change. When a follower persists that entry, it also persists the commit index.
 
 use std::collections::BTreeMap;
 
@@ -30,8 +30,8 @@ struct CheckedChange {
     added: BTreeMap<ReplicaId, Member>,
 }
 
-/// A change that this leader has applied, but whose commit a majority hasn't persisted yet. See
-/// [`Replica::confirm_change`].
+/// A membership change that this leader has applied. It remains unconfirmed until a majority has
+/// persisted its commit index. See [`Replica::confirm_change`].
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedChange {
     /// The change's proposals and the index at which each was applied.
@@ -163,8 +163,8 @@ impl Replica {
             .max_by_key(|id| (self.peer_activity.is_reachable(*id), self.matched(*id)))
     }
 
-    /// Returns how many entries a member is behind this leader. If its progress is unknown, that's
-    /// the entire log.
+    /// Returns how many entries a member is behind this leader. A member whose progress is unknown
+    /// counts as missing the entire log.
     pub fn lag_of(&self, id: ReplicaId) -> u64 {
         self.last_index().saturating_sub(self.matched(id))
     }
@@ -222,7 +222,8 @@ impl Replica {
             return Err(ChangeError::NotAMember { id });
         }
         if voters.contains(&id) {
-            // Treat the request as a retry, unless the voter it replaces is still a member.
+            // `id` is already a voter, so this is probably a retry of a completed promotion. It
+            // can't be a retry if the voter to be replaced is still a member.
             let replaces_member =
                 replacing.is_some_and(|replaced| self.membership().get(replaced).is_some());
             if replaces_member {
@@ -365,10 +366,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Appends an empty entry after an applied change, and completes the change once that entry is
-    /// applied.
+    /// Confirms that a majority knows about an applied membership change. The leader appends an
+    /// empty entry, and reports the change as complete once that entry is applied.
     ///
-    /// A new leader's first entry does the same job for any changes it had already applied.
+    /// A new leader doesn't need to do this for changes that it applied before its election,
+    /// because the first entry of its term confirms them.
     pub(super) fn confirm_change(&mut self, effects: &mut Effects) {
         if self.role() != Role::Leader {
             self.unconfirmed_change = None;
@@ -380,8 +382,8 @@ impl Replica {
             return;
         };
         match change.confirmed_by {
-            // Raft appends a second change to leave the joint configuration, and the empty entry
-            // must come after it.
+            // Raft will append a second change to leave the joint configuration. Wait for that
+            // change before appending the empty entry.
             None if self.members.is_joint() => {}
             None => {
                 let mut message = Message::default();

@@ -3,12 +3,12 @@
 //! Raft assumes that acknowledged writes are never lost. If a replica is started from an old copy
 //! of its data directory, a leader can be missing committed entries without the `raft` crate
 //! noticing. To catch this, leaders attach a log summary ([`LeaderLog`]) to their messages, and
-//! receivers compare it with their own log.
+//! receivers compare the summary with their own log.
 //!
-//! A mismatch doesn't reveal which side has the majority, so at first the receiver just ignores
-//! that leader, which is always safe in Raft. A leader ignored by a majority steps down within two
-//! election timeouts. One that keeps sending for twice that long must have a quorum without this
-//! replica, so this replica stops.
+//! A mismatch doesn't reveal whether the majority agrees with the leader or with this replica. At
+//! first, this replica just ignores the leader, which is always safe in Raft. If a majority does
+//! the same, the leader steps down within two election timeouts. If the leader is still sending
+//! after four timeouts, it must have a quorum without this replica, so this replica stops.
 
 use raft::eraftpb::LeaderLog;
 
@@ -17,12 +17,12 @@ use super::*;
 /// Number of election timeouts for which a replica ignores an active leader before stopping.
 const STOP_AFTER_TIMEOUTS: usize = 4;
 
-/// Number of election timeouts without a message from the ignored leader before the mismatch is
-/// forgotten (one minute by default).
+/// A mismatch is forgotten once the ignored leader has sent nothing for this many election timeouts
+/// (one minute by default).
 const FORGET_AFTER_TIMEOUTS: usize = 120;
 
-/// Number of ticks in which a leader's messages must show a short log before the mismatch is
-/// reported. A single such message may simply have been delayed.
+/// A delayed message can make the leader's log look shorter than it is. A `ShortLog` mismatch is
+/// therefore only reported after it has been seen in this many separate ticks.
 const REPORT_AFTER_TICKS: usize = 3;
 
 /// A leader and its term.
@@ -55,8 +55,8 @@ pub(super) struct Divergence {
 struct IgnoredLeader {
     leadership: Leadership,
     mismatch: LogMismatch,
-    /// Number of ticks in which the leader sent a message. Idle ticks don't count because they
-    /// aren't evidence of a quorum.
+    /// Number of ticks in which the leader sent a message. Other ticks don't count, because only a
+    /// message shows that the leader still has a quorum.
     active_ticks: usize,
     /// Ticks since the leader's last message.
     idle_ticks: usize,
@@ -64,7 +64,8 @@ struct IgnoredLeader {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LogMismatch {
-    /// The leader's entries differ from those committed here. This can't resolve within its term.
+    /// The leader's entries differ from those committed on this replica. The conflict lasts for the
+    /// rest of the leader's term.
     ConflictingEntries,
     /// The leader's log ends before the local commit index. A later message may show a longer log.
     ShortLog,
@@ -198,8 +199,8 @@ impl Replica {
         let hashes = log.hash.zip(self.log_hashes.at(log.hash_index));
         let has_other_hash =
             hashes.is_some_and(|(leader_hash, local_hash)| leader_hash != local_hash);
-        // Hashes are only kept for recent entries, but the log may go back further, so also compare
-        // the term of the entry preceding an append.
+        // Hashes are only kept for recent entries. To catch conflicts in older entries, also check
+        // that both logs have the same term for the entry that an append follows.
         let follows_other_term = message.get_msg_type() == MessageType::MsgAppend
             && message.index <= self.applied()
             && self
@@ -214,7 +215,8 @@ impl Replica {
             return Some(LogMismatch::ConflictingEntries);
         }
 
-        // Once a leader has been accepted, a short log only indicates an out-of-order message.
+        // Only check the log length of a leader that we haven't accepted yet. If an accepted
+        // leader's log looks too short, the message just arrived out of order.
         let is_new = self.divergence.accepted != Some(leadership);
         (is_new && log.last_index < self.commit()).then_some(LogMismatch::ShortLog)
     }

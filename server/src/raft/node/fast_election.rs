@@ -10,8 +10,8 @@
 
 use super::*;
 
-/// Number of times each voter campaigns before falling back to the normal timeout. Busy peers may
-/// be slow to notice that the leader is gone, and withhold their votes until they do.
+/// Number of times each voter campaigns before falling back to the normal timeout. Several attempts
+/// may be needed, because a busy peer withholds its vote until it notices that the leader is gone.
 const TURNS: u32 = 8;
 
 /// The state of a fast election in progress.
@@ -38,8 +38,8 @@ impl Replica {
         }
 
         let term = self.term();
-        // Forget the leader, since Raft won't grant votes while it has a recent one. Keeping the
-        // same term preserves any vote already cast.
+        // Raft won't grant votes if it has heard from a leader recently, so make it forget the
+        // leader. Stay in the same term to preserve any vote already cast.
         self.node.raft.become_follower(term, INVALID_ID);
         tracing::info!(leader = peer.0, term, "the leader's process has exited");
 

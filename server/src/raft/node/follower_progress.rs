@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::*;
 
-/// Number of default election timeouts without progress before a follower is reported (10 seconds).
+/// How long a follower can go without progress before it's reported as stuck, as a multiple of the
+/// default election timeout (10 seconds in total).
 const STUCK_AFTER_TIMEOUTS: usize = 20;
 
 /// Tracks followers that are behind the commit index. Only populated on the leader.

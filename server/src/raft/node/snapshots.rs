@@ -7,10 +7,12 @@ use raft::eraftpb::SnapshotMetadata;
 
 use super::*;
 
-/// Snapshots below this size are cheap enough to be triggered by entry count alone.
+/// If the last snapshot is smaller than this, snapshots are cheap, so the entry count alone
+/// triggers the next one.
 const SMALL_SNAPSHOT_BYTES_MAX: u64 = 1 << 20;
 
-/// Large snapshots are only retaken once the log has grown to a quarter of their size.
+/// After a large snapshot, the log must grow to a quarter of that snapshot's size before the entry
+/// count can trigger another.
 ///
 /// This keeps write amplification at about 4x regardless of the number of instances, at the cost of
 /// 25% more memory and restart time.
@@ -18,13 +20,14 @@ const LOG_SIZE_DIVISOR: u64 = 4;
 
 /// Interval between periodic snapshots.
 ///
-/// If a replica crashes and restarts as a newer release, entries that aren't in a snapshot are
-/// replayed under that release's rules. Even a mostly idle cluster therefore takes snapshots
-/// regularly.
+/// If a replica crashes and restarts as a newer release, it replays the entries since its last
+/// snapshot, and the new release may apply them differently. Periodic snapshots limit that risk
+/// even in a mostly idle cluster.
 pub(super) const SNAPSHOT_TICKS: usize = ticks_in(Duration::from_secs(5 * 60));
 
 impl Replica {
-    /// Makes a snapshot due for shutdown, even if a follower is still receiving an older one.
+    /// Requests a last snapshot before shutdown. It's taken even if a follower is still receiving
+    /// an older snapshot.
     pub(in crate::raft) fn request_final_snapshot(&mut self) {
         self.needs_final_snapshot = true;
     }
@@ -42,8 +45,9 @@ impl Replica {
             || self.log_bytes_since_snapshot >= LOG_BYTES_MAX
             || self.node.store().needs_newer_snapshot();
 
-        // A removed replica must not take a snapshot. It wouldn't be listed as a member, so
-        // `check_membership` would prevent a restart while peers still need its vote.
+        // A removed replica must not take a snapshot. The snapshot wouldn't list this replica as a
+        // member, so `check_membership` would fail on restart, even though peers may still need
+        // this replica's vote.
         if !is_due || new_entries == 0 || self.round.is_some() || self.is_removed() {
             return None;
         }
@@ -57,8 +61,9 @@ impl Replica {
 
     /// Returns whether a follower is receiving a snapshot.
     ///
-    /// The follower will need the entries after that snapshot. Compacting them would force another
-    /// transfer, and it might never catch up.
+    /// Routine snapshots are postponed during a transfer, because the follower will need the
+    /// entries that follow the snapshot it's receiving. If those entries were compacted, the
+    /// follower would need another transfer and might never catch up.
     fn is_sending_snapshot(&self) -> bool {
         let mut followers = self.node.raft.prs().iter();
         self.role() == Role::Leader

@@ -53,7 +53,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         if can_read && (!self.caught_up || self.was_stalled) {
             reads.extend(self.reads.add_internal());
         }
-        // The unconfirmed reads include the internal one, so it's safe to overwrite the list.
+        // Raft has just become able to serve reads, so issue every waiting read. Overwriting
+        // `reads` is safe, because `unconfirmed` includes the internal read added above.
         if became_readable {
             reads = self.reads.unconfirmed();
         }
@@ -66,15 +67,16 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     fn save(&mut self, save: Save) -> Result<(), StorageError> {
         if save.snapshot.is_some() {
-            // Saving the leader's snapshot deletes older snapshot files. A task still using one
-            // could fail, which would be mistaken for a disk failure.
+            // Saving the leader's snapshot deletes older snapshot files, so a background task that
+            // uses one of those files could fail. Abandon the task so that its error isn't mistaken
+            // for a disk failure.
             self.snapshots.abandon();
         }
 
         let end = LogEnd::after(&save).unwrap_or(self.durable_end);
         // If this write fails, the log on disk may end at either its old or its new position.
-        // Assume the earlier position until the write succeeds, or `reopen` could falsely report
-        // lost entries.
+        // Record the lower of the two until the write succeeds. Otherwise, `reopen` could falsely
+        // report lost entries.
         self.durable_end = self.durable_end.min(end);
         self.parts.store.save(Round {
             installed: save.snapshot.as_ref(),
@@ -120,8 +122,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             .collect();
         self.parts.transport.complete(completions);
 
-        // A snapshot may include pending proposals, but not their results. Fail them as unknown
-        // before `reject_outdated` can claim that they had no effect.
+        // Pending proposals may have been applied as part of the snapshot, but a snapshot doesn't
+        // record their results. Report their outcome as unknown now, because `reject_outdated`
+        // would claim that they had no effect.
         if effects.restored {
             self.proposals
                 .fail("this replica caught up from a snapshot, which doesn't record the result");
@@ -173,13 +176,14 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
 
     pub(super) fn report_role(&mut self) {
         let status = self.status();
-        // A follower may reply to a sender that has a member's ID but a different disk. A leader
-        // must only send to members, so make the transport forget such senders.
+        // As a follower, this replica may have replied to a sender with a member's replica ID but a
+        // different disk ID. A leader must only send to members, so make the transport forget such
+        // senders.
         if status.role == Role::Leader {
             self.parts.transport.set_members(self.replica.membership());
         }
-        // Only the leader completes membership changes. Its successor may still commit a pending
-        // one, so report the outcome as unknown.
+        // This replica can't complete its pending membership changes unless it's the leader. The
+        // next leader may still commit them, so report their outcome as unknown.
         if status.role != Role::Leader {
             self.proposals
                 .fail_changes("this replica lost leadership before the change was committed");

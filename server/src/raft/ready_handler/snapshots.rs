@@ -1,12 +1,12 @@
 //! Schedules background snapshot tasks and handles their results.
 //!
-//! Rounds don't wait for these tasks. Cloning the registry is practically free, whereas encoding
-//! one million instances across 5,000 services takes 0.8 s and produces 44 MB (release build, small
-//! machine).
+//! The Raft thread only clones the registry, which is practically free, and doesn't wait for a task
+//! to finish. Encoding is the slow part: one million instances across 5,000 services take 0.8 s and
+//! produce 44 MB (release build, small machine).
 //!
-//! A snapshot only takes effect once the log references its completed file, and earlier entries are
-//! only discarded after that. A crash at any point therefore leaves a snapshot and every entry
-//! since.
+//! The snapshot file is written first. The snapshot then takes effect when the write-ahead log
+//! references the file, and only after that are earlier entries discarded. A crash at any point
+//! therefore leaves a snapshot and all the entries that follow it.
 
 use std::collections::VecDeque;
 
@@ -48,8 +48,8 @@ impl Snapshots {
         self.unsent_messages.push_back(message);
     }
 
-    /// Abandons the running task and any unsent messages. The task counter is preserved so that a
-    /// late result isn't mistaken for a new task's.
+    /// Abandons the running task and any unsent messages. Task numbering continues, so that a late
+    /// result from the abandoned task isn't attributed to a new task.
     pub(super) fn abandon(&mut self) {
         *self = Self {
             tasks_started: self.tasks_started,

@@ -3,9 +3,9 @@
 //! When its storage fails, a replica *halts*: it stops taking part in consensus and serves possibly
 //! stale reads until storage recovers.
 //!
-//! A replica that exited would lose its in-memory leases, acks and streams, and couldn't restart
-//! until the disk was fixed. A full disk would then take a single-replica registry down completely.
-//! That's why, unlike etcd, the process keeps running.
+//! Unlike etcd, the process keeps running. If it exited, it would lose its in-memory leases, acks
+//! and streams, and couldn't restart until the disk was fixed. A full disk would then take a
+//! single-replica registry down completely.
 
 use raft::eraftpb::{HardState, Message, MessageType};
 use trimtab_registry::replica::ReplicaId;
@@ -103,8 +103,8 @@ impl From<StorageError> for ReopenError {
 }
 
 impl StorageFailure {
-    /// Tracks the current leader, which is all that can be learned from a message without a working
-    /// disk.
+    /// Records the sender of `message` if it's the current leader. The rest of the message can't be
+    /// processed without a working disk.
     fn observe_leader(&mut self, message: &Message) {
         let is_from_leader = matches!(
             message.get_msg_type(),
@@ -250,8 +250,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             return Err(ReopenError::Fatal(FatalError::Raft(error.into())));
         }
 
-        // A replica that has lost its vote or acknowledged entries must stop. It could otherwise
-        // vote twice in a term, or help elect a leader that is missing committed entries.
+        // Stop if the disk no longer contains this replica's vote or the entries that it
+        // acknowledged. The replica could otherwise vote twice in a term, or help elect a leader
+        // that is missing committed entries.
         let Some(persisted) = loaded.filter(|persisted| self.has_durable_state(persisted)) else {
             return Err(ReopenError::Fatal(FatalError::DurableStateLost {
                 term: self.durable_hard_state.term,

@@ -76,8 +76,8 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Returns whether the problem is with accessing the data rather than the data itself, so that
-    /// reopening may succeed later.
+    /// Returns whether reopening storage may succeed later. That's true if the data is only
+    /// inaccessible, and false if the data itself is bad.
     pub fn is_transient(&self) -> bool {
         matches!(
             self,

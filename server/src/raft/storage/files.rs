@@ -88,8 +88,8 @@ impl DataDir {
 impl Files for DataDir {
     fn lock(&self) -> io::Result<()> {
         let mut held = self.lock.lock();
-        // Release the old lock first. Locks belong to file handles, so it would conflict with the
-        // new one even within this process.
+        // Release the old lock first. Locks belong to file handles, so the old lock would block the
+        // new one even though this process holds it.
         *held = None;
         let directory = File::open(&self.path)?;
         if self.is_read_only {

@@ -15,8 +15,9 @@ const HEADER_BYTES: usize = 12;
 
 /// Fill byte for unwritten space in a segment.
 ///
-/// Zero would be ambiguous, since failing disks and interrupted copies can zero out acknowledged
-/// records. This byte never occurs in UTF-8, so user-supplied text can't imitate it.
+/// Failing disks and interrupted copies can zero out acknowledged records, so a zero fill would
+/// make that damage look like unwritten space. `0xfe` never occurs in UTF-8, so user-supplied text
+/// can't look unwritten either.
 pub(super) const UNUSED: u8 = 0xfe;
 
 /// Pads a record's last sector so that it never looks unused.
@@ -112,9 +113,9 @@ pub(super) fn read(
 ) -> Result<Option<(Bytes, usize)>, DamagedRecord> {
     let rest = bytes.get(offset..).unwrap_or_default();
     let Some(header) = Header::read(segment, offset, rest) else {
-        // An invalid header only marks the end of the log if its sector is unwritten and no record
-        // follows. Later sectors may still contain data, since a torn record can be missing just
-        // its first sector.
+        // An invalid header only marks the end of the log if its sector is unwritten and no valid
+        // header follows. Other data in later sectors is allowed, because a torn write may have
+        // stored everything but the record's first sector.
         let first_sector = rest.get(..SECTOR_BYTES).unwrap_or(rest);
         if !is_unused(first_sector) {
             return Err(DamagedRecord::HeaderChecksum);
@@ -134,8 +135,8 @@ pub(super) fn read(
         return Ok(Some((bytes.slice(payload), end)));
     }
 
-    // Each record is synced before the next is written. If any data follows this one, it was once
-    // complete, and the bad checksum means damage.
+    // Only the last record can be torn, because each record is synced before the next is written.
+    // If any data follows, this record was fully written and has been damaged since.
     let is_torn = record.chunks(SECTOR_BYTES).any(is_unused) && is_unused(&bytes[end..]);
     if is_torn {
         Ok(None)

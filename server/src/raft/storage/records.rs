@@ -91,7 +91,7 @@ pub(super) struct SegmentHeader {
     pub(super) segment_bytes: u64,
     #[prost(message, required, tag = "3")]
     pub(super) identity: Identity,
-    /// The last entry before the segment.
+    /// The position of the Raft log's last entry when this segment was created.
     #[prost(message, required, tag = "4")]
     pub(super) log_end: LogPosition,
     /// The last compacted entry, which immediately precedes the log.
@@ -127,11 +127,12 @@ impl SegmentHeader {
 pub(super) struct Batch {
     #[prost(message, optional, tag = "1")]
     pub(super) hard_state: Option<HardState>,
-    /// The round's entries, which replace any existing entries at or after their starting index.
+    /// The round's entries. Existing entries at or after the first new entry's index are discarded.
     #[prost(message, repeated, tag = "2")]
     pub(super) entries: Vec<Entry>,
-    /// Marks the end of a segment that has a successor, so that a copied directory missing its
-    /// newest segment can be detected.
+    /// Marks the end of this segment, and is only written once the next segment exists. If the
+    /// newest segment in a directory has this marker, a later segment is missing, for example after
+    /// an incomplete copy.
     #[prost(bool, tag = "3")]
     pub(super) is_end: bool,
 }

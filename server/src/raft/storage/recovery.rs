@@ -71,8 +71,8 @@ pub fn check_complete(directory: &Path) -> Result<(), StorageError> {
 /// Like [`check_complete`], for a directory already known to have no log.
 pub(super) fn check_unused(path: &Path, files: &dyn Files) -> Result<(), StorageError> {
     let names = files.list().map_err(StorageError::io("read", path))?;
-    // Only snapshot files imply a missing log. A temporary segment is harmless, since it can be
-    // left by an interrupted first startup.
+    // A snapshot file proves that the directory should have a log. A temporary segment doesn't,
+    // because an interrupted first startup can leave one behind.
     let is_snapshot = |name: &String| is_segment_or_snapshot(name) && name.contains(".snapshot");
     match names.into_iter().find(is_snapshot) {
         None => Ok(()),
@@ -163,7 +163,7 @@ enum LogGap {
 }
 
 impl Log {
-    /// Reads the newest segment and any older ones that contain entries after the log's base.
+    /// Reads the newest segment, plus any older segments that contain uncompacted entries.
     pub(super) fn read(path: &Path, files: &dyn Files) -> Result<Option<Self>, StorageError> {
         let names = files.list().map_err(StorageError::io("read", path))?;
         let Some(newest) = names.iter().filter_map(|name| segment_number(name)).max() else {
@@ -178,7 +178,8 @@ impl Log {
             return Err(StorageError::damaged(&next, "file is missing"));
         }
 
-        // Read segments in reverse until one begins at or before the base.
+        // Read older segments, newest first, until we reach one that starts at or before the last
+        // compacted entry (`base`).
         let header = contents.header.clone();
         let mut segments = vec![contents];
         while let Some(oldest) = segments.last()
@@ -321,7 +322,8 @@ fn read_segment(
     ))
 }
 
-/// Describes any inconsistency between individually valid records, which would make Raft panic.
+/// Checks that the snapshot, entries and commit index agree, and describes the problem if they
+/// don't. Raft would panic on such a state, even if each record is valid on its own.
 fn find_inconsistency(saved: &PersistedState) -> Option<String> {
     let metadata = saved.snapshot.metadata.clone().unwrap_or_default();
     let base = saved.base;
@@ -331,7 +333,8 @@ fn find_inconsistency(saved: &PersistedState) -> Option<String> {
         .entries
         .iter()
         .find(|entry| entry.index == metadata.index);
-    // If the snapshot's index isn't among the entries, it must be the base.
+    // If the snapshot's last entry isn't in `entries`, it must be the last compacted entry
+    // (`base`).
     let term = at_snapshot.map_or(base.term, |entry| entry.term);
     let expected = base.index + saved.entries.len() as u64;
 

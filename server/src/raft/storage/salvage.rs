@@ -35,16 +35,17 @@ enum Record {
 
 /// Reads the snapshot and as many subsequent entries as possible.
 ///
-/// Returns `None` if the snapshot is unreadable, or if the newest segment's header, which
-/// references it, is unreadable.
+/// Returns `None` if the snapshot can't be read. The newest segment's header identifies the
+/// snapshot, so that header must be readable too.
 pub fn salvage(directory: &Path) -> Option<SalvagedLog> {
     let files: Arc<dyn Files> = Arc::new(DataDir::new(directory, true));
     files.lock().ok()?;
     let names = files.list().ok()?;
     let numbers = || names.iter().filter_map(|name| segment_number(name));
     let newest = numbers().max()?;
-    // A missing middle segment is treated as damage, and a missing oldest segment shows up as a gap
-    // in the next header. `take` bounds the work if a stray file has a much lower number.
+    // Try every segment number down to the lowest on disk, so that a missing segment in between
+    // counts as damage. If the oldest segment is missing, the next segment's header reveals the
+    // gap. `take` bounds the work if a stray file has a much lower number.
     let older = (numbers().min()?..newest).rev().take(names.len());
 
     let mut segments = vec![read_records(files.as_ref(), newest)];
@@ -135,8 +136,9 @@ impl Replay {
             return;
         };
 
-        // A batch that begins at or before the first entry after the snapshot replaces all later
-        // entries, including those that were damaged.
+        // A batch replaces all entries from its first index on. If it starts no later than the
+        // first entry after the snapshot, it replaces any damaged entries too, and the log is
+        // complete again.
         let base = self.base.index;
         let continues_log = self.is_complete && first <= self.end().index + 1;
         self.is_complete = continues_log || first <= base + 1;

@@ -12,8 +12,8 @@ use super::error::StorageError;
 use super::files::{Files, snapshot_name, temp_name};
 use crate::raft::storage::records::SnapshotFile;
 
-/// Maximum number of bytes written between syncs. The log shares the disk, so a large sync would
-/// delay its writes.
+/// Maximum number of snapshot bytes written between syncs. A large sync would delay the write-ahead
+/// log, which is on the same disk.
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone)]
@@ -23,7 +23,8 @@ pub struct SnapshotFiles {
 }
 
 impl SnapshotFiles {
-    /// Writes and syncs a snapshot file. It only takes effect once the log references it.
+    /// Writes and syncs a snapshot file. The snapshot doesn't take effect until a write-ahead log
+    /// segment references the file.
     pub fn write(&self, snapshot: &Snapshot) -> Result<SnapshotFile, StorageError> {
         let metadata = snapshot.metadata.clone().unwrap_or_default();
         self.write_parts(metadata, [&snapshot.data])
@@ -46,8 +47,8 @@ impl SnapshotFiles {
 
         let written = self.write_file(&name, parts);
         if written.is_err() {
-            // Remove the partial file. The disk may be full, and the next snapshot will have a
-            // different name, so it won't overwrite this one.
+            // Remove the partial file, because the disk may be full. The next snapshot will have a
+            // different name, so it wouldn't reclaim the space.
             let _ = self.files.remove(&temp_name(&name));
         }
         written.map_err(StorageError::io("write", &self.path.join(&name)))?;

@@ -21,8 +21,8 @@ use crate::raft::storage::records::{Batch, Identity, LogPosition, SegmentHeader,
 
 /// Segment size, unless a single record needs more.
 ///
-/// Segments are fully written when they're created. That delays one round by a few milliseconds,
-/// but later syncs only have to write the record itself.
+/// A new segment is prefilled to its full size, which delays one round by a few milliseconds. In
+/// return, later syncs only have to write the record and no file system metadata.
 const SEGMENT_BYTES: usize = 1 << 20;
 
 /// The state to persist for one Raft round.
@@ -30,7 +30,7 @@ const SEGMENT_BYTES: usize = 1 << 20;
 pub struct Round<'a> {
     /// A snapshot from the leader, which replaces the current snapshot and log.
     pub installed: Option<&'a Snapshot>,
-    /// Entries to append, replacing any existing entries at or after their starting index.
+    /// Entries to append. Existing entries at or after the first new entry's index are discarded.
     pub entries: &'a [Entry],
     /// The hard state, persisted atomically with the entries.
     pub hard_state: &'a HardState,
@@ -51,8 +51,8 @@ pub struct Storage {
     segments: Vec<Segment>,
     /// The active segment, or `None` after a write error.
     active: Option<ActiveSegment>,
-    /// Size of the most recently attempted record. New segments always have room for a record this
-    /// large, even if they're created empty.
+    /// Size of the last record that `save` tried to write. Every new segment has room for a record
+    /// of this size, even a segment that starts out empty.
     record_bytes: usize,
     sync_times: Arc<SyncTimes>,
 }
@@ -202,8 +202,8 @@ impl Storage {
             .map_err(open_error())
             .and_then(|()| Log::read(&self.path, self.files.as_ref()));
         let Ok(Some(log)) = read else {
-            // Files may only be missing because the disk hasn't been mounted yet. The error from
-            // `check_files` is retryable, so report it in preference to the read error.
+            // A missing file may just mean that the disk isn't mounted yet. Call `check_files`
+            // first, because it reports missing files with a retryable error.
             self.check_files()?;
             read?;
             return Err(open_error()(io::Error::other("no log found")));
@@ -219,8 +219,9 @@ impl Storage {
 
         self.check_files()?;
         self.resume(log)?;
-        // Create a new segment to verify that there's free space. A full disk can still accept
-        // writes to the preallocated segment, only to fail again when the next one is needed.
+        // Create a new segment to verify that there's free space. Writes to the current segment
+        // succeed even on a full disk because it's preallocated, so the replica would otherwise
+        // resume and then fail again.
         self.start_segment(None)
     }
 
@@ -462,8 +463,8 @@ impl Storage {
         self.files.sync()?;
 
         if let Some(mut previous) = previous {
-            // The end record is only there to detect a copied directory that's missing its newest
-            // segment. Restarts find segments by name, so it doesn't need a sync.
+            // The end record doesn't need a sync, because recovery finds segments by name. The
+            // record only serves to detect a copied directory that's missing its newest segment.
             let record = framing::seal(previous.number, previous.end, Batch::end_record());
             previous.file.write_at(previous.end, &record)?;
         }
@@ -479,11 +480,12 @@ impl Storage {
         Ok(())
     }
 
-    /// Deletes superseded snapshots and segments that have no entries after the log's base.
+    /// Deletes old snapshots, and deletes any segment whose entries have all been compacted.
     fn remove_obsolete_files(&mut self) -> io::Result<()> {
         let base = self.header.base.index;
-        // `log_end` is the last entry before a segment, so keep everything from the newest segment
-        // that starts at or before the base.
+        // Entries after `base` are still needed. Find the newest segment that starts at or before
+        // `base`, and keep it and all later segments. A segment's `log_end` is the index of the
+        // last entry before it.
         let first_needed = self
             .segments
             .iter()

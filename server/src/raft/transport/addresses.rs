@@ -25,8 +25,8 @@ pub(super) struct AddressBook {
 pub enum ReplyTo {
     /// Only reply if the disk ID matches.
     KnownDisk,
-    /// Reply regardless of disk ID, because the sender may be the leader under a membership that
-    /// this replica hasn't applied yet.
+    /// Reply regardless of disk ID. The sender may have become the leader after a membership change
+    /// that this replica hasn't applied yet.
     AnyDisk,
 }
 
@@ -34,7 +34,8 @@ pub enum ReplyTo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AddressUpdate {
     Unchanged,
-    /// The real member is back after a non-member used its ID.
+    /// The sender is the known member, but replies for its replica ID were going to a non-member
+    /// that used the same ID. They should now go to the member again.
     Returned,
     /// A member's address changed.
     Moved,
@@ -61,8 +62,8 @@ impl AddressBook {
                     AddressUpdate::Unchanged
                 }
             }
-            // A sender with a different disk ID isn't the member and must not overwrite its
-            // address. It can only be tracked as a non-member.
+            // The sender has this member's replica ID but a different disk ID, so it's a different
+            // replica. Track it as a non-member, and leave the member's address alone.
             Some(_) if reply_to == ReplyTo::AnyDisk && is_new => AddressUpdate::NonMember,
             None if is_new => AddressUpdate::NonMember,
             Some(_) | None => AddressUpdate::Unchanged,

@@ -85,7 +85,8 @@ where
 /// Classifies a failed RPC by whether the peer received the request.
 pub(super) fn classify(id: ReplicaId, address: &str, status: Status) -> PeerError {
     let address = address.to_owned();
-    // Only locally generated statuses have a source, so one without a source came from the peer.
+    // A status that tonic generated locally wraps an underlying error. If there's no such error,
+    // the peer returned the status.
     let Some(source) = status.source() else {
         return PeerError::Rejected {
             id,

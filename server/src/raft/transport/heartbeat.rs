@@ -34,11 +34,11 @@ pub type PeerTable = BTreeMap<ReplicaId, PeerState>;
 #[derive(Clone, Debug)]
 pub struct PeerState {
     pub reach: Reachability,
-    /// When the last successful heartbeat was sent or, if no heartbeat has succeeded yet, when the
-    /// member was added to the table.
+    /// When the last successful heartbeat was sent. Until a heartbeat succeeds, this is the time at
+    /// which the member was added to the table.
     pub last_response_at: Instant,
-    /// The member's latest response, with any omitted counts carried over from the previous one.
-    /// Empty until the first response.
+    /// The member's latest response, or an empty response if there hasn't been one. If the member
+    /// omitted its caller counts, they're carried over from its previous response.
     pub last: Arc<HeartbeatResponse>,
     /// The fatal error that the member reported, cleared once it responds after a restart.
     pub failure: Option<Failure>,
@@ -74,8 +74,8 @@ impl PeerState {
         self.failure.take_if(|failure| failure.run != response.run);
 
         let last = Arc::make_mut(&mut self.last);
-        // The peer omits the counts if this replica already has the current version, so reuse the
-        // previous ones.
+        // The peer omits its caller counts if they haven't changed since our last heartbeat, so
+        // keep the counts that we already have.
         if (response.run, response.version) == (last.run, last.version) {
             response.counts = std::mem::take(&mut last.counts);
         }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-/// Delay before each attempt.
+/// Delay before each connection attempt.
 ///
 /// A dying process may close its connections before its listening socket, so early attempts can
-/// still succeed. If the last one does, the process is considered alive.
+/// still connect. The process is only considered alive if the last attempt connects too.
 const BACKOFF: [Duration; 5] = [
     Duration::ZERO,
     Duration::from_millis(2),

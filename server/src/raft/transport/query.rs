@@ -17,7 +17,8 @@ use super::error::{self, PeerError};
 /// Default query timeout.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Timeout for queries whose results are optional for an operator's request.
+/// Timeout for optional queries, where an operator's request can still be answered without the
+/// result.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for a member whose last request failed, so that a replica that's down doesn't slow every

@@ -16,8 +16,9 @@ use super::{LocalReplica, Peer, client, endpoint_without_pings};
 
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Timeout for the peer to accept the next chunk, or to install the snapshot after the last one.
-/// There's no overall timeout, since a transfer over a slow link would restart forever.
+/// Timeout for the peer to accept the next chunk, or to install the snapshot after the last chunk.
+/// The transfer has no overall timeout, because on a slow link it would keep timing out and
+/// restarting.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn send(

@@ -40,7 +40,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// How long a stream must stay open to be considered healthy. This must exceed the time it takes to
-/// detect an unresponsive peer, or every attempt would be logged as a new outage.
+/// detect an unresponsive peer. Otherwise, each attempt to reach such a peer would look like a
+/// recovery, and its failure would be logged as a new outage.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(6);
 
 /// How long a closing stream waits for its remaining messages to be delivered.
@@ -49,8 +50,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before retrying a snapshot completion report.
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Maximum number of tasks to wake directly from the Raft thread. Handing the work to the runtime
-/// costs a wakeup of its own, so it only pays off for more tasks than this.
+/// Maximum number of tasks to wake directly from the Raft thread. For more tasks, it's cheaper to
+/// spawn one task on the runtime that wakes the rest.
 const INLINE_WAKEUPS_MAX: usize = 1;
 
 /// A callback for delivery reports, which returns whether the report was accepted.
@@ -116,8 +117,8 @@ impl PeerStreams {
             return;
         }
         if stream.messages.try_send(message).is_err() {
-            // A closed channel means that the stream's task panicked. Remove it so that the next
-            // message starts a new one.
+            // A closed channel means that the stream's task panicked. Remove the stream so that the
+            // next message starts a new task.
             if stream.messages.is_closed() {
                 self.streams.remove(&id);
             }
@@ -127,9 +128,9 @@ impl PeerStreams {
 
     /// Calls `wake`, a closure that wakes `task_count` tasks.
     ///
-    /// Waking a task from outside the runtime costs a system call or contends on a shared lock. If
-    /// there are several tasks, `wake` is therefore spawned on the runtime. That cost is then paid
-    /// only once, and the tasks' responses are written together.
+    /// Each wakeup from outside the runtime costs a system call or contends on a shared lock. If
+    /// there are several tasks, this method spawns `wake` on the runtime, which takes only one such
+    /// wakeup. The woken tasks' responses are then also written together.
     pub(crate) fn wake_on_runtime(&self, task_count: usize, wake: impl FnOnce() + Send + 'static) {
         if task_count > INLINE_WAKEUPS_MAX {
             self.peers.inner.runtime.spawn(async move { wake() });
@@ -234,8 +235,8 @@ async fn maintain_stream(
             }
         };
 
-        // Only probe after losing an established connection, since a failed connect doesn't suggest
-        // that a process just exited.
+        // If an established connection broke, check whether the peer's process has exited. Skip the
+        // check after a failed connection attempt, which doesn't suggest a recent exit.
         if matches!(error, PeerError::Lost { .. }) {
             tokio::spawn(report_if_exited(peer.clone(), Arc::clone(&report_fn)));
         }

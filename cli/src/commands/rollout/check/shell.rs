@@ -19,7 +19,8 @@ const EXIT_RETRY: i32 = 75;
 /// Shell exit codes for "not executable" and "not found".
 const EXIT_NOT_STARTED: [i32; 2] = [126, 127];
 
-/// Maximum delay between retries. A shorter step time takes precedence.
+/// Maximum delay between retries. If the rollout's step time is shorter, the step time is used
+/// instead.
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// How long to keep reading output after the shell exits. EOF may never arrive if a background

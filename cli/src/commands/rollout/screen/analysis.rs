@@ -80,8 +80,8 @@ pub(super) fn render(rollout: &Rollout, target: &RolloutTarget, detail: Detail) 
         &["ALL REQUESTS".to_owned(), "BASELINE".to_owned()],
     );
 
-    // Don't repeat a problem that's already in the headline. This also skips an empty problem,
-    // since every string contains the empty string.
+    // Show `control_problem` unless the headline already includes it. An empty `control_problem` is
+    // skipped too, since every string contains the empty string.
     if !rollout.message.contains(&analysis.control_problem) {
         text += &wrapped("the control is worse:", BAD, &analysis.control_problem);
     }

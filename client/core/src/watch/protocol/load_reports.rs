@@ -59,7 +59,8 @@ pub fn final_report(
         return Vec::new();
     }
 
-    // No later report will follow, so requests reported as in flight would never appear to finish.
+    // Report nothing as in flight. This is the last report, so the registry would never learn that
+    // those requests had finished.
     for load in reports.iter_mut().flat_map(|report| &mut report.loads) {
         load.in_flight = 0;
     }

@@ -51,9 +51,9 @@ impl WatchProtocol {
             return Ok(None);
         }
 
-        // If an up-to-date replica's first response is older than our view, our view can't have
-        // come from this registry and must be replaced. An older response from any other replica
-        // may just mean that the replica is lagging.
+        // An update older than our view is normally ignored, because the replica may be lagging.
+        // The exception is the first response from an up-to-date replica. If even that response is
+        // older, our view can't have come from this registry and must be replaced.
         let force_replace = is_first && self.is_current;
         self.subscription(&service).has_state = true;
         // Only deltas can request a delayed ack, which `apply_delta` schedules.
@@ -72,8 +72,8 @@ impl WatchProtocol {
                 self.absent_state(known, absent.revision, force_replace)
             }
             Response::Unchanged(_) => {
-                // The replica assumes that we already have its view. If we don't, request it in
-                // full.
+                // `Unchanged` means that the replica thinks we already have its view. If we have no
+                // view from this cluster, request a full view.
                 if has_foreign_view || !matches!(known, ViewState::Present { .. }) {
                     self.resubscribe(&service)?;
                 }
@@ -86,8 +86,8 @@ impl WatchProtocol {
         };
 
         if next_state.revision() < watched.state.revision() {
-            // Only revisions above `acked_revision` are acknowledged, so reset it when the
-            // revision goes backward.
+            // The revision went backward. Reset `acked_revision`, or the lower revision would never
+            // be acked.
             self.subscription(&service).acked_revision = 0;
         }
         watched.state = next_state;
@@ -230,8 +230,9 @@ impl WatchProtocol {
                 force_replace || revision > known.revision()
             }
             ViewState::Absent { .. } => true,
-            // The service may not have registered with a new cluster yet, so keep its last view
-            // unless the cluster was restored from the old one's backup.
+            // Our view came from a previous cluster, and the service may not have registered with
+            // the new cluster yet. Keep the view, unless the new cluster was restored from the
+            // previous cluster's backup.
             ViewState::Present { source, .. } => source.cluster() == self.restored_from,
         };
         should_replace.then_some(ViewState::Absent { revision, cluster })

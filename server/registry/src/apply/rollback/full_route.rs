@@ -11,10 +11,10 @@ use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::service::Service;
 
-/// Returns the route from before the latest change that is still in effect.
+/// Finds the latest change that hasn't been undone, and returns the route that preceded it.
 ///
-/// The search starts where the current route was originally created, so repeated rollbacks walk
-/// back through the history instead of undoing each other.
+/// The search starts at the history entry that originally created the current route. Repeated
+/// rollbacks therefore walk back through the history instead of undoing each other.
 pub(super) fn before_last_change(
     service: &Service,
     current: &Route,
@@ -30,8 +30,8 @@ pub(super) fn before_last_change(
             .rules
             .filter_groups(|name| can_restore_rules(service, name, change.revision));
         if after.policy != current.policy || rules != current.rules {
-            // An earlier rollback restored the weights but kept a newer policy or rules. Undo those
-            // first.
+            // An earlier rollback restored this change's weights, but kept a newer policy or newer
+            // rules. Restore the policy and rules before going further back.
             return restore_exact(service, after, change.revision);
         }
 

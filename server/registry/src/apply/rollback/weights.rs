@@ -48,8 +48,8 @@ pub(super) fn route_without(
         _ => false,
     };
 
-    // Choose between the weights from before the raise (rule 1) and the latest weights that include
-    // a usable group (rule 2).
+    // There are two candidates: the weights from before the release gained traffic (rule 1), and
+    // the latest weights that include a usable group (rule 2).
     let last_serving = service
         .history()
         .find_map(|change| change.after.weights.filter_groups(can_serve));

@@ -18,7 +18,8 @@ use crate::model::state::Registry;
 use crate::model::timestamp::Timestamp;
 
 impl Registry {
-    /// Starts a bake, or joins one that is running or has already produced this deploy's result.
+    /// Starts a bake. If this deploy already has a running bake or a reusable result, the request
+    /// joins that bake instead.
     pub(super) fn start_bake(
         &mut self,
         at: Position,
@@ -46,9 +47,9 @@ impl Registry {
                 return Ok(self.joined_output(at, joined));
             }
 
-            // Below 100%, the deploy script is about to switch traffic based on this result, and
-            // the instances may have been redeployed since the previous bake passed. Therefore,
-            // only reuse the result of a bake at 100%.
+            // Only reuse the result of a bake at 100%. Below 100%, the deploy script will switch
+            // traffic based on the result, and the instances may have been redeployed since the
+            // previous bake passed.
             let is_final = matches!(previous.state, State::Passed | State::NotAnalyzed)
                 && previous.has_all_traffic()
                 && share == WHOLE;
@@ -112,7 +113,8 @@ impl Registry {
             return Arc::clone(running);
         }
 
-        // The new revision invalidates a pass that the leader decided under the old plan.
+        // The leader may already have proposed passing the bake under the old plan. Storing the
+        // bake at a new revision invalidates that proposal.
         self.store_rollout(
             at,
             Rollout {
@@ -203,8 +205,9 @@ fn bake_controls(service: &Service, route: &Route, baked: &Group) -> Vec<GroupNa
         if route.weights.only().is_none() {
             route.weights.get(&other.name) > 0
         } else if replaced.is_empty() && is_recovered {
-            // After data loss, there is no record of what this release replaced. Treat any running
-            // candidate as a control, so that this isn't mistaken for a first deploy.
+            // After data loss, there is no record of what this release replaced. Treat every
+            // standby or dark group with instances as a control, so that the release isn't mistaken
+            // for a first deploy.
             let state = service.group_state(&other.name);
             other.instances > 0 && matches!(state, Some(GroupState::Standby | GroupState::Dark))
         } else {

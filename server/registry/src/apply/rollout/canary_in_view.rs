@@ -1,4 +1,5 @@
-//! Publishes a rollout's canary in the service's view, so that callers report on it in more detail.
+//! Names a rollout's canary in the service's view. This tells callers to send more detailed reports
+//! about that group.
 
 use crate::model::command::Command;
 use crate::model::event::Event;
@@ -10,7 +11,8 @@ use crate::model::state::Registry;
 impl Registry {
     /// Refreshes the published canary of every service that a command may have affected.
     ///
-    /// This can publish a new view, because a rollout can end without a route change.
+    /// A rollout can end without a route change. In that case, this function publishes the new view
+    /// itself.
     pub(crate) fn update_canaries(
         &mut self,
         at: Position,
@@ -48,8 +50,8 @@ impl Registry {
             _ => None,
         });
 
-        // Even a no-op shift ends a shipped release's analysis. It may not emit an event, so take
-        // the services from the command instead.
+        // Any shift ends the analysis of a shipped release, even if the weights don't change. A
+        // no-op shift may emit no event, so read the affected services from the command.
         let shifts = match command {
             Command::Shift(request) => &request.shifts[..],
             _ => &[],

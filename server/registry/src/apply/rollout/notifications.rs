@@ -25,7 +25,8 @@ impl Registry {
             .notifications
             .retain(|notification| notification.revision > request.revision);
 
-        // Keep the rollout's revision so that in-flight moves aren't invalidated.
+        // Don't bump the rollout's revision, because that would invalidate any transition the
+        // leader has already proposed.
         let rollout = Arc::new(rollout);
         self.rollouts.store(Arc::clone(&rollout));
 

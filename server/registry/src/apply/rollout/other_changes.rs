@@ -17,11 +17,11 @@ use crate::model::route::format_weights;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// Defaults a rollback's group to the current rollout's canary.
+    /// Targets the current rollout's canary if the rollback doesn't name a group.
     ///
-    /// Without this, a rollback before the first step would undo the previous release. The default
-    /// also applies to a rolled-back rollout until the route next changes, in case the operator was
-    /// racing an automatic rollback.
+    /// Otherwise, a rollback before the rollout's first step would undo the previous release. The
+    /// operator may also be racing an automatic rollback, so a rolled-back canary remains the
+    /// default target until the route next changes.
     pub(crate) fn rollback_target<'a>(
         &self,
         request: &'a RollbackTarget,
@@ -91,8 +91,8 @@ impl Registry {
         }
     }
 
-    /// Warns about canaries that still have traffic after a rollback interrupts a live rollout or
-    /// partially undoes a completed one.
+    /// Returns a warning for each canary that still has traffic after a rollback. This can happen
+    /// when the rollback interrupts a live rollout or undoes only part of a completed rollout.
     fn remaining_canary_warnings(
         &self,
         at: Position,
@@ -154,7 +154,8 @@ impl Registry {
                 continue;
             }
 
-            // A step back must not undo an operator's choice, even one that changed no weight.
+            // The operator has chosen the weights, even if the shift was a no-op. Don't let the
+            // completed rollout override that choice by stepping back.
             let newest = self.rollouts.for_service(&shift.service).next();
             if let Some(shipped) = newest.filter(|rollout| rollout.can_step_back) {
                 let mut shipped = Rollout::clone(shipped);
@@ -165,7 +166,8 @@ impl Registry {
             let Target::SwitchTo(group) = &shift.target else {
                 continue;
             };
-            // A bake ends only if the weights change, so that a script can repeat its switch.
+            // Skip bakes here. A bake ends only if the weights change, so a deploy script can
+            // safely repeat its switch.
             let Some(live) = self
                 .rollouts
                 .live(&shift.service)
@@ -187,7 +189,8 @@ impl Registry {
         }
     }
 
-    /// Updates rollouts after a command changes their weights or removes their services.
+    /// Updates the affected rollouts after a command changes a service's weights or removes a
+    /// service.
     pub(crate) fn reconcile_rollouts(&mut self, at: Position, events: &[Event]) {
         for event in events {
             match event {
@@ -267,8 +270,8 @@ impl Registry {
                 // back overwrite the new weights.
                 changed.awaits_teardown &= !uses_control;
                 changed.can_step_back = false;
-                // Keep the rollout's revision, so that the route is recognizably newer than the
-                // rollout.
+                // Don't bump the rollout's revision. Comparing revisions then shows that the route
+                // changed after the rollout.
                 self.rollouts.store(Arc::new(changed));
             }
         }

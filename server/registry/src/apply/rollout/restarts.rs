@@ -13,7 +13,8 @@ use crate::model::name::{InstanceId, ServiceName};
 use crate::model::rollout::{Canary, Exit, Restart, Rollout};
 use crate::model::state::Registry;
 
-/// Maximum number of restarts stored per canary. Several times what it takes to trigger a rollback.
+/// Maximum number of restarts stored per canary. This is several times the number of restarts that
+/// triggers a rollback.
 const RESTARTS_MAX: usize = 128;
 
 impl Registry {
@@ -45,8 +46,8 @@ impl Registry {
         }
     }
 
-    /// Records a restart if a new process takes over `id`, or retracts one if the old process is
-    /// back.
+    /// Records a restart if a new process takes over `id`. If the old process is re-registering
+    /// instead, removes the restart that was recorded for it.
     ///
     /// Must be called before the new instance is inserted.
     pub(crate) fn record_registration(&mut self, request: &Register, id: &InstanceId) {
@@ -101,8 +102,9 @@ impl Registry {
             exit,
         };
 
-        // Sources keep resending each instance's last exit. Once the list is full, only accept
-        // exits newer than the oldest entry, so that evicted ones aren't recorded again.
+        // Sources keep resending each instance's last exit, so an exit evicted from a full list
+        // could be recorded again. To prevent that, a full list only accepts exits newer than its
+        // oldest entry.
         let since = match canary.restarts.first() {
             Some(oldest) if canary.restarts.len() >= RESTARTS_MAX => {
                 oldest.exit.at.saturating_add(Duration::from_millis(1))
@@ -124,8 +126,8 @@ impl Registry {
 
     /// Modifies a canary's restart list without bumping the rollout's revision.
     ///
-    /// A new revision invalidates in-flight moves, so bumping it would let a crash loop block its
-    /// own rollback.
+    /// A new revision invalidates any transition that the leader has proposed. If each restart
+    /// bumped the revision, a crash-looping canary could block its own rollback.
     fn edit_restarts(&mut self, service: &ServiceName, edit: impl FnOnce(&mut Vec<Restart>)) {
         let Some((rollout, _)) = self.analyzed_canary(service) else {
             return;

@@ -125,8 +125,8 @@ impl Registry {
             .extend(self.record_state(at, &rollout, change));
         match self.check_capacity(&rollout, 0) {
             Err(finding) => rollout.finding = finding,
-            // A route can only change once per revision. If replacing a rollout already changed it,
-            // leave the first step to the leader.
+            // A route can only change once per revision. If rolling back the replaced rollout has
+            // already changed the route, the leader takes the first step in a later command.
             Ok(()) if !output.outcome.changes.is_empty() => {}
             Ok(()) => output.append(self.go_to_step(at, &mut rollout, 0, change)?),
         }
@@ -140,8 +140,9 @@ impl Registry {
         Ok(self.store_with_outcome(at, rollout, output))
     }
 
-    /// Cancels the teardown timers whose controls are already gone. No two timers share a control,
-    /// so the group limit also bounds the number of timers.
+    /// Cancels a rollout's pending teardown if its controls are already gone.
+    ///
+    /// No two pending teardowns share a control, so this keeps their number within the group limit.
     fn cancel_obsolete_teardowns(&mut self, service: &ServiceName) {
         let obsolete: Vec<_> = self
             .rollouts
@@ -168,8 +169,8 @@ impl Registry {
     }
 
     pub(super) fn check_rollout_limit(&self) -> Result<(), Rejection> {
-        // A completed rollout can wait weeks for its teardown. Leave those rollouts out of the
-        // count, or they would keep other services from starting rollouts.
+        // Only count rollouts that are under analysis. A completed rollout can wait weeks for its
+        // teardown, and shouldn't keep other services from starting rollouts.
         let analyzed = self
             .rollouts
             .open()
@@ -185,8 +186,8 @@ impl Registry {
         })
     }
 
-    /// Cancels a canary's teardown, so that a reverted deploy can reuse Pods that are still
-    /// running.
+    /// Cancels the teardown of the canary's group. This lets a deploy that reverts to an old
+    /// release reuse the Pods that are still running.
     fn cancel_teardown(&mut self, at: Position, canary: &NewCanary) -> Option<Event> {
         let service = self.service_mut(&canary.service)?;
         *service = service.without_teardown(&[&canary.group])?;
@@ -212,7 +213,8 @@ impl Registry {
                     };
                     return Err(rejection.into());
                 }
-                // As with `canary --replace`, a release that was switched to isn't rolled back.
+                // End the bake without a rollback if its release is the new canary, or has already
+                // been switched to 100%. `canary --replace` also keeps a release that reached 100%.
                 if baked.group == *group || bake.has_shipped {
                     self.interrupt_bake(at, service, "replaced with a rollout", &request.change);
                 }

@@ -20,8 +20,8 @@ impl Registry {
             .get(request.id)
             .ok_or(RolloutRejection::Unknown(request.id))?;
 
-        // Reject moves from a deposed leader, whose data is stale, and moves that raced with an
-        // operator's request.
+        // Reject the transition if it comes from a deposed leader, whose data is stale, or if it
+        // raced with an operator's request.
         if request.term != at.term || request.from != current.revision {
             return Err(RolloutRejection::Changed.into());
         }
@@ -37,8 +37,8 @@ impl Registry {
             Move::Hold if is_running => {
                 self.set_state(at, &mut rollout, State::Held, finding, change)
             }
-            // A completed rollout stays completed, and only sends a notification when the cause
-            // changes.
+            // Holding a completed rollout doesn't change its state. It only updates the finding,
+            // and sends a notification if the cause has changed.
             Move::Hold if rollout.can_step_back => {
                 let before = std::mem::replace(&mut rollout.finding, finding);
                 if before.cause != rollout.finding.cause {
@@ -79,8 +79,9 @@ impl Registry {
             Move::TryRollBack if is_running && rollout.step > Some(0) => {
                 self.check_roll_back(&rollout)?;
 
-                // If the trial fails, the canary must not return to more traffic than it has now.
-                // Clear any higher position so that `go_to_step` records the current one.
+                // If this trial rollback fails, the canary must not end up with more traffic than
+                // it has now. Forget any higher step, so that `go_to_step` records the current step
+                // as the place to return to.
                 rollout.stepped_back_from = None;
                 let forced = Change {
                     force: true,

@@ -62,8 +62,8 @@ impl Registry {
         let canary = check_group(rollout, request)?;
 
         let is_named = request.group.is_some() || request.expected_id.is_some();
-        // Aborting a rolled-back rollout is a harmless repeat until the route changes again. After
-        // that, the operator may be trying to undo the later change.
+        // If the rollout is already rolled back, aborting it again is harmless. If the route has
+        // changed since, however, the operator may be trying to undo that later change.
         let is_duplicate = rollout.state == State::RolledBack
             && self.newest_route_revision([&request.service])
                 <= rollout.route_revision.max(rollout.id);
@@ -152,7 +152,8 @@ impl Registry {
     ) -> Result<Output<RouteUpdate>, Rejection> {
         let percent_before = percent(rollout.share());
 
-        // Override the finding, or the leader would immediately step back again.
+        // Record that the operator has overridden the analysis finding. Otherwise, the leader would
+        // immediately step back again.
         if rollout.state == State::Held || rollout.stepped_back_from.is_some() {
             rollout.is_service_hold_overridden |= rollout.finding.cause == Cause::ServiceWorse;
             rollout.is_suspicion_overridden |= rollout.finding.cause == Cause::CanarySuspected;
@@ -168,7 +169,8 @@ impl Registry {
         Ok(output)
     }
 
-    /// Returns whether a finished rollout still has a canary with traffic, and no live successor.
+    /// Returns whether any of a finished rollout's canaries still has traffic, and none of its
+    /// services has a live rollout.
     fn is_in_effect(&self, rollout: &Rollout) -> bool {
         let has_no_live_rollout = |canary: &Canary| self.rollouts.live(&canary.service).is_none();
         let has_weight = |canary| self.canary_weight(canary) > 0;

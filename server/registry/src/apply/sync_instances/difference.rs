@@ -1,4 +1,5 @@
-//! Diffs a source's full instance list against the registry, so that only changes are logged.
+//! Diffs a source's full instance list against the registry, so that only the differences are
+//! written to the Raft log.
 
 use std::collections::BTreeSet;
 

@@ -51,13 +51,14 @@ pub(super) fn select(service: &Service, request: &Teardown) -> Selection {
     for group in service.groups() {
         let name = &group.name;
         let reason = if predecessors.contains(&name) {
-            // If the group never had weight, it's a new one that reuses the predecessor's name.
+            // A group that never had weight can't be the predecessor. It's a new group that reuses
+            // the name.
             let may_be_new = !group.had_weight || service.may_run_new_build(group);
             if group.retiring || !may_be_new {
                 selection.groups.push(name.clone());
                 continue;
             }
-            "it has a process that started after the switch and may be a new build".to_owned()
+            "one of its processes started after the switch and may be a new build".to_owned()
         } else if service.runs_replaced_release(group) {
             format!("it's still running, but {successor} isn't the release that replaced it")
         } else {

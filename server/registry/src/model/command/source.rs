@@ -23,7 +23,8 @@ pub struct SyncedInstance {
     pub capacity: Capacity,
     /// Key-value pairs published to callers.
     pub metadata: Metadata,
-    /// The instance's status. SUSPECT means that the source can't tell whether it's running.
+    /// The instance's status. SUSPECT means that the source can't tell whether the instance is
+    /// running.
     pub status: Status,
     /// The identity in the instance's certificate, or `None` if it serves plaintext.
     pub tls_identity: Option<TlsIdentity>,
@@ -48,7 +49,8 @@ pub struct KnownService {
     pub retiring: Vec<GroupName>,
 }
 
-/// Updates a source's instances of one service. Instances are accepted or rejected individually.
+/// Updates the instances that a source provides for one service. Each instance is accepted or
+/// rejected individually.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyncInstances {
     /// The term in which the leader accepted the source's stream. The command is rejected in any
@@ -70,7 +72,8 @@ pub struct SyncInstances {
     pub at: Timestamp,
 }
 
-/// Allows or denies a namespace for a service. Denying it also removes its instances.
+/// Allows or denies a namespace for a service. Denying a namespace also removes that namespace's
+/// instances from the service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AllowSource {
     /// The service, which doesn't have to exist yet.

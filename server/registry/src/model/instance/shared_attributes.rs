@@ -74,7 +74,8 @@ impl SharedAttributes {
 // === impl Attributes ===
 
 impl Attributes {
-    /// Builds a new instance's attributes, reusing a neighbor's shared part if possible.
+    /// Builds a new instance's attributes, reusing the `SharedAttributes` of one of `neighbors` if
+    /// possible.
     pub(crate) fn sharing(mut attributes: SharedAttributes, neighbors: &[Arc<Instance>]) -> Self {
         for neighbor in neighbors {
             let shared = &neighbor.attributes.shared;
@@ -88,9 +89,9 @@ impl Attributes {
             }
         }
 
-        // No neighbor matched, so allocate a new shared part. To let later instances reuse it, only
-        // include metadata that another instance in the group also has, since those pairs are
-        // usually common to the whole group.
+        // No neighbor matched, so allocate new `SharedAttributes`. Only include the metadata pairs
+        // that another instance in the group also has. Those pairs are usually common to the whole
+        // group, so later instances can reuse the allocation.
         let mut own_metadata = Metadata::default();
         if let Some(neighbor) = neighbors
             .iter()

@@ -38,7 +38,7 @@ pub enum DeployRejection {
     },
     /// The release can't be baked, because stepping back would shift traffic to a newer release.
     #[error(
-        "{service} {group} can't be baked, because {newer} is a newer release. Either this job is \
+        "{service} {group} can't be baked because {newer} is a newer release. Either this job is \
          out of date, or a new build reused the name without starting as a canary"
     )]
     Superseded {
@@ -74,8 +74,8 @@ pub enum DeployRejection {
     },
     /// A release's predecessors can't be torn down until it has all traffic.
     #[error(
-        "{service} {group} receives {}% of traffic, and needs 100% before the releases it replaced \
-         can be torn down",
+        "{service} {group} receives {}% of traffic, but needs 100% before the releases it \
+         replaced can be torn down",
         percent(*weight)
     )]
     NotSwitched {

@@ -68,7 +68,7 @@ impl fmt::Display for TooFewReady {
                 serving_capacity,
             } => write!(
                 f,
-                "but it needs capacity {needed} (the current serving capacity is \
+                "but it needs a capacity of {needed} (the current serving capacity is \
                  {serving_capacity})"
             ),
         }

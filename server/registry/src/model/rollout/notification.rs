@@ -1,6 +1,7 @@
 //! Webhook notifications for rollouts.
 //!
-//! The queue is replicated so that a new leader can deliver whatever its predecessor didn't.
+//! The notification queue is replicated, so a new leader can send any notifications that the
+//! previous leader left undelivered.
 
 use crate::model::revision::Revision;
 use crate::model::timestamp::Timestamp;

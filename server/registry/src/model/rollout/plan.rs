@@ -25,7 +25,8 @@ const BAKE_INTERVALS_MIN: u32 = 12;
 pub struct Plan {
     /// The canary share at each step, in basis points. Must be 1 to 20 strictly increasing values.
     pub steps: Vec<u32>,
-    /// Minimum duration of each step before the bake step. Steps after it take twice as long.
+    /// Minimum duration of each step before the bake step. Steps after the bake step take twice as
+    /// long.
     pub step_seconds: u32,
     /// Minimum duration of the bake step, which is the last step at or below 50%.
     pub bake_seconds: u32,
@@ -53,8 +54,9 @@ pub struct Plan {
     pub allow_bypass: bool,
     /// How long to wait after completion before tearing down the controls, or `None` to keep them.
     pub teardown_after_seconds: Option<u32>,
-    /// Whether the rollout starts at the canary's current share and never goes above it. That share
-    /// becomes the last of the `steps`, may be 100%, and lasts for `bake_seconds`.
+    /// Whether this plan is for a bake, which starts at the canary's current share and never
+    /// exceeds it. The current share, which may be 100%, becomes the last entry in `steps`. That
+    /// step lasts for `bake_seconds`.
     pub is_bake: bool,
 }
 
@@ -77,12 +79,12 @@ pub enum IfNoData {
 }
 
 impl Default for Plan {
-    /// Returns a plan in which each step is at most 5 times the previous one.
+    /// Returns a plan in which each step's share is at most 5 times the previous step's.
     ///
-    /// A bad release is caught at the first step with enough traffic for a verdict. Limiting the
-    /// growth keeps that step from seeing far more requests than necessary, so the number of failed
-    /// requests is roughly independent of the service's request rate. The 90% step catches releases
-    /// that only fail under full load.
+    /// A bad release is caught at the first step with enough traffic for a verdict. Because the
+    /// share grows gradually, that step never sees far more requests than the verdict needs. A bad
+    /// release therefore fails roughly the same number of requests however busy the service is. The
+    /// 90% step catches releases that only fail under full load.
     fn default() -> Self {
         Self {
             steps: vec![100, 500, 2_500, 5_000, 9_000],
@@ -120,14 +122,16 @@ impl Plan {
         bake.unwrap_or_default() as u32
     }
 
-    /// Returns the plan for a bake that starts at `share`, keeping lower steps to step back to.
+    /// Returns the plan for a bake that starts at `share`. Steps below `share` are kept so that the
+    /// bake can step back.
     pub(crate) fn starting_at(&self, share: u32) -> Self {
         let mut plan = self.clone();
         plan.steps.retain(|step| *step < share);
         plan.steps.push(share);
 
-        // The analysis interval is capped by the step time. For a short bake, lower the step time
-        // so that the bake still spans enough intervals to fill an analysis window.
+        // A bake must span enough analysis intervals to fill an analysis window. An interval is
+        // never longer than the step time, so lowering the step time fits more intervals into a
+        // short bake.
         if plan.bake_seconds < plan.step_seconds {
             plan.step_seconds = (plan.bake_seconds / BAKE_INTERVALS_MIN).max(1);
         }
@@ -178,7 +182,7 @@ impl Plan {
         self.check_pauses()?;
 
         if self.queries.len() > QUERIES_MAX {
-            let rule = format!("must be at most {QUERIES_MAX}");
+            let rule = format!("must have at most {QUERIES_MAX} entries");
             return Err(Invalid::new("queries", self.queries.len(), rule));
         }
 
@@ -212,14 +216,15 @@ impl Plan {
             return Err(Invalid::new("steps", value, "must contain 1 to 20 steps"));
         }
 
-        // A bake after the switch has 100% as its last step.
+        // Only a bake may have a step at 100%, because a bake can start after all traffic has been
+        // switched.
         let share_max = if self.is_bake { WHOLE } else { WHOLE - 1 };
         let rule = if !steps.iter().all(|share| (1..=share_max).contains(share)) {
             "must be above 0% and below 100% (the final step to 100% is implicit)"
         } else if !steps.is_sorted_by(|earlier, later| earlier < later) {
             "must be strictly increasing"
         } else if self.share(0) > BAKE_SHARE_MAX {
-            "must include a step at or below 50% for comparing the releases"
+            "must start at 50% or less so that the releases can be compared"
         } else {
             return Ok(());
         };

@@ -1,8 +1,8 @@
 //! Distinguishes a replaced release from a new build that reuses its name.
 //!
-//! A restart looks the same as a new build, so these checks are conservative. A single original
-//! process is enough to block a redeploy, and a single new process is enough to block an automatic
-//! teardown.
+//! A restarted process looks the same as a new build, so these checks are conservative. If any
+//! process dates from when the group served traffic, redeploying the group is blocked. If any
+//! process has started since then, automatic teardown is blocked.
 
 use crate::model::group::{Group, GroupState};
 use crate::model::instance::Status;
@@ -13,7 +13,8 @@ use crate::model::service::Service;
 impl Service {
     /// Returns whether a group was replaced but still has a process from when it served traffic.
     pub(crate) fn runs_replaced_release(&self, group: &Group) -> bool {
-        // A killed process stays registered as SUSPECT for a while, alongside its successor.
+        // Ignore SUSPECT instances, because a killed process stays registered as SUSPECT for a
+        // while after its successor starts.
         self.group_state(&group.name) == Some(GroupState::Standby)
             && self.instances().any(|instance| {
                 *instance.group() == group.name

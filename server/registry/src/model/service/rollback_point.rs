@@ -1,7 +1,7 @@
-//! Tracks the point that each group rolls back to.
+//! Tracks which weights to restore if a group is rolled back.
 //!
-//! A *raise* is a change that increases a group's weight from 0. Each group keeps its last raise,
-//! so that it can be rolled back even after that change has aged out of the history.
+//! A *raise* is a change that increases a group's weight from 0. Each group stores its last raise,
+//! so a rollback still works after that change has aged out of the history.
 
 use std::sync::Arc;
 
@@ -15,9 +15,10 @@ use crate::model::service::Service;
 pub(crate) struct LastRaise {
     pub(crate) change: Arc<RouteChange>,
     /// Whether the change only moved traffic back to previous releases. The operator may have been
-    /// escaping a bad release, which undoing the change would restore.
+    /// escaping a bad release, so undoing the change could bring that release back.
     pub(crate) is_return: bool,
-    /// The change that returned all of the raised groups to 0, or `None` while any has weight.
+    /// The later change that set every raised group's weight back to 0. `None` while any of those
+    /// groups has weight.
     pub(crate) undone_by: Option<Arc<RouteChange>>,
 }
 
@@ -79,8 +80,8 @@ impl Service {
                 undone_by: None,
             });
         } else if let Some(last) = &mut self.last_raise {
-            // A raise counts as undone while none of its groups has weight. Keep pointing at the
-            // change that first undid it.
+            // The last raise counts as undone if every group it raised is back at 0. If an earlier
+            // change already undid the raise, leave that change in `undone_by`.
             let has_no_weight = |name| change.after.weights.get(name) == 0;
             let undone_by = last.undone_by.take().unwrap_or_else(|| Arc::clone(change));
             last.undone_by = last
@@ -102,7 +103,8 @@ impl Service {
             .filter_map(|(name, _)| Some(self.groups.get(name)?.created))
             .min();
 
-        // While traffic is split, the groups' combined capacity may be more than the load needs.
+        // During a traffic split, the groups' combined capacity can overstate what the load needs.
+        // Cap the total at the capacity from before the split.
         let weights_before = change.before.iter().flat_map(|route| route.weights.iter());
         let serving: u64 = weights_before
             .map(|(name, _)| self.ready_capacity(name))
@@ -115,8 +117,9 @@ impl Service {
                 continue;
             };
 
-            // Moving back to an older release that was once replaced normally isn't a new deploy,
-            // even if that release has also been reverted since.
+            // An older release counts as known good if it once served until a successor replaced
+            // it, even if it has been reverted since. Moving traffic back to such a release
+            // normally isn't a new deploy.
             let is_older = oldest_before.is_some_and(|oldest| group.created < oldest);
             let is_known_good = group.was_replaced && is_older;
             // A canary is always a new release, even under a name that was used before.
@@ -162,7 +165,8 @@ impl Service {
         }
     }
 
-    /// Sets `were_others_changed` on each active group if the change rebalanced the other groups.
+    /// Sets `were_others_changed` on an active group if `change` altered the other groups' weights
+    /// relative to each other.
     fn record_other_group_changes(&mut self, change: &RouteChange) {
         let Some(before) = &change.before else {
             return;
@@ -170,8 +174,9 @@ impl Service {
 
         let after = &change.after.weights;
         for (name, weight) in after.iter() {
-            // Changing only this group's share would scale the others proportionally, so any other
-            // result means that they were rebalanced deliberately.
+            // If only this group's share had changed, the other groups would have scaled
+            // proportionally. Any other result means that those groups were rebalanced
+            // deliberately.
             let share = BasisPoints::new(weight).ok();
             let scaled = share.and_then(|share| before.weights.with_share(name, share));
             if before.weights.get(name) > 0

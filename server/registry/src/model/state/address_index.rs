@@ -51,11 +51,12 @@ pub struct AddressConflict {
     pub instances: Vec<(ServiceName, Arc<Instance>)>,
 }
 
-/// A registration that couldn't prove it owns its address, and so didn't displace another service's
-/// instance there.
+/// A registration at an address that another service's instance already uses. The new registration
+/// couldn't prove ownership of the address, so both instances stay registered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnprovenClaim {
-    /// The earlier instance and its service. It's either SUSPECT or also lacks proof of ownership.
+    /// The earlier instance and its service. This instance is SUSPECT, or can't prove
+    /// ownership of the address either.
     pub earlier: (ServiceName, Arc<Instance>),
     /// The later instance and its service. It's never SUSPECT.
     pub later: (ServiceName, Arc<Instance>),
@@ -162,8 +163,8 @@ impl Registry {
             .filter(|(name, instance)| is_serving(name, instance))
             .collect();
 
-        // Another service's registration only affects this service's callers if it could displace
-        // one of this service's instances.
+        // Ignore other services' registrations unless they could displace one of this service's
+        // instances. The rest don't affect this service's callers.
         let ours: Vec<_> = serving
             .iter()
             .copied()
@@ -188,8 +189,8 @@ impl Registry {
 
     /// Returns the unproven claims involving a service, at most one per instance.
     ///
-    /// Claims against a live instance with proof of ownership are ignored, so that a service can't
-    /// trigger alarms for other services at will.
+    /// A claim is ignored if the earlier instance is alive and has proven that it owns the address.
+    /// Otherwise, any service could trigger alarms for other services at will.
     pub fn unproven_claims(&self, name: &ServiceName) -> Vec<UnprovenClaim> {
         type Registered<'a> = (&'a ServiceName, &'a Arc<Instance>);
         let remains = |(name, instance): Registered<'_>| {
@@ -249,8 +250,9 @@ impl Registry {
         let mut claims = self.addresses().0.iter().peekable();
         let mut found = Vec::new();
         while let Some(claim) = claims.next() {
-            // Claims are sorted by address and age, so a claim can only be displaced if the next
-            // one has the same address. This cheaply rules out most of them.
+            // Claims are sorted by address and then by age, so a displaced claim is always followed
+            // by another claim to the same address. Checking for that cheaply rules out most
+            // claims.
             let next = claims.peek().filter(|next| next.address == claim.address);
             if next.is_some()
                 && let Some((service, instance)) = self.claimant(claim)
@@ -275,7 +277,8 @@ impl Registry {
                 .rev()
         };
 
-        // If the previous registration came from the same process, it already displaced the others.
+        // If this process also made the previous registration at this address, the older instances
+        // were already displaced then.
         let is_same_process = |(_, last): (_, &Arc<Instance>)| {
             instance.process_id.is_some() && last.is_same_process_as(instance)
         };

@@ -23,7 +23,8 @@ use crate::model::state::Registry;
 /// The highest cluster version that this release supports.
 pub const SUPPORTED: u32 = 1;
 
-/// The version that every cluster starts at, since its initial replicas may run different releases.
+/// The version of a new cluster. Clusters always start at the lowest version, because their initial
+/// replicas may run different releases.
 pub(crate) const FIRST: u32 = 1;
 
 impl Command {
@@ -56,8 +57,8 @@ impl Registry {
 
     /// Raises the cluster version.
     ///
-    /// Lower versions are ignored, because the log may already contain entries that need the
-    /// current one.
+    /// The version is never lowered, because the Raft log may already contain entries that require
+    /// the current version.
     pub(crate) fn set_cluster_version(&mut self, version: u32) -> Output {
         self.cluster_version = self.cluster_version.max(version);
         Output::without_events(Outcome::ClusterVersion(self.cluster_version))

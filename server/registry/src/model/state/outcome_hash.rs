@@ -1,14 +1,16 @@
 //! A running hash of command outcomes, used to detect replicas that apply the same log differently.
 //!
-//! Rejected commands stay in the log, so a release that changes a guard without a version gate ends
-//! up in a different state. The log hash can't detect this, since the entries are identical.
+//! Rejected commands stay in the Raft log. If a release changes a guard without a version gate,
+//! upgraded replicas can accept a command that the others reject. Hashing the log entries wouldn't
+//! detect this, since they're identical on every replica.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::model::state::Registry;
 
-/// Number of entries between checkpoints. Replicas in a busy cluster are rarely at the same index,
-/// but usually share a checkpoint.
+/// Number of log entries between hash checkpoints. Hashes can only be compared at the same log
+/// index. Replicas in a busy cluster are rarely at the same index, but usually have the same latest
+/// checkpoint.
 const CHECKPOINT_ENTRIES: u64 = 1_024;
 
 /// The running hash, and its value at the latest checkpoint.

@@ -52,9 +52,9 @@ impl Registry {
 
     /// Removes and returns the imported instances whose addresses are also in use locally.
     ///
-    /// Requests to such an address would never reach the other region. This checks all
-    /// self-registered instances and the Pods of `service`, but not other services' Pods, which
-    /// aren't in the address index.
+    /// Requests to such an address would never reach the other region. Addresses are compared with
+    /// those of all self-registered instances and the Pods of `service`. Other services' Pods are
+    /// skipped because they aren't in the address index.
     pub fn take_local_addresses(
         &self,
         service: &ServiceName,

@@ -14,26 +14,27 @@ use crate::signals::count::Totals;
 use crate::statistics::sequential_test::Tolerance;
 use crate::statistics::tally::Breakdown;
 
-/// Bounds on how far the canary's error rate may exceed the control's. Within them, the margin is
-/// half the control's rate. A tighter margin would take too many requests to verify.
+/// The canary's error rate may exceed the control's by a margin of half the control's rate, clamped
+/// to these bounds. A tighter margin would take too many requests to verify.
 const MARGIN_MIN: f64 = 0.005;
 const MARGIN_MAX: f64 = 0.02;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Bake {
-    /// The canary's errors in this step, with outage intervals down-weighted.
+    /// The canary's errors in this step. Intervals in which the control had an outage count for
+    /// less.
     #[prost(message, required, tag = "1")]
     pub(super) failures: Breakdown,
-    /// Number of errors allowed for the same requests.
+    /// Number of errors allowed among the requests in `failures`.
     #[prost(double, tag = "2")]
     allowed: f64,
 }
 
-/// Keeps a bake waiting while the canary's overall rate exceeds the threshold, or most of its
+/// Keeps a bake waiting while the canary's overall fault rate exceeds the threshold, or most canary
 /// requests fail. Unlike a rollback, waiting doesn't require statistical significance.
 ///
-/// A canary that's significantly worse than the control must prove that it's within the threshold,
-/// so that a borderline release can't pass on a random dip.
+/// If the canary is significantly worse than the control, the upper confidence bound on its rate
+/// must be within the threshold too. This keeps a borderline release from passing on a random dip.
 ///
 /// Differences below [`MARGIN_MIN`] are tolerated. Without that tolerance, 4% of identical releases
 /// were held at 10 requests per second.

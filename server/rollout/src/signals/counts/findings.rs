@@ -12,8 +12,8 @@ use crate::statistics::outliers::PeerComparison;
 const PEER_REQUESTS_MIN: f64 = 30.0;
 
 impl Counts {
-    /// Returns the method, if any, that causes most of the excess faults with under half the
-    /// traffic.
+    /// Returns the method that is mainly responsible for the excess faults, if any. It must account
+    /// for over half of those faults while receiving under half of the traffic.
     pub(super) fn main_method(&self) -> Option<&str> {
         let State { all, methods, .. } = &self.state;
         let mut named = methods.iter().filter(|(name, _)| *name != method::OTHER);
@@ -106,8 +106,8 @@ impl Counts {
         let mut assessment = Assessment::new(Classification::Suspected, finding);
 
         let tolerated = self.state.all.step.threshold().unwrap_or(0.0) * others.requests;
-        // Only suggest a drain if the other instances have enough traffic and look healthy. Add two
-        // errors to allow for any that were excluded as cold-start errors.
+        // Only suggest a drain if the other instances have enough traffic and look healthy. Some of
+        // their errors may have been excluded as cold-start errors, so add two to their count.
         if others.requests >= PEER_REQUESTS_MIN
             && !significantly_exceeds(others.total + 2.0, tolerated)
         {

@@ -36,9 +36,9 @@ pub(in crate::signals) fn too_few_requests(
     context: &Context<'_>,
     requests: f64,
 ) -> Option<Assessment> {
-    // A completely broken release initially looks like a cold start, so require traffic after the
-    // last excluded error. Use `Inconclusive` because `--if-no-data continue` would skip
-    // `TooFewRequests`.
+    // A completely broken release's first errors are excluded as cold-start errors, so require more
+    // requests after the last excluded error. Report `Inconclusive` rather than `TooFewRequests`,
+    // so that `--if-no-data continue` can't skip this check.
     let later_requests = context.requests_since_cold_start_failure;
     if context.cold_start_failures > 0 && (later_requests as f64) < REQUESTS_MIN {
         let finding = NoData::TooFewSinceColdStart {

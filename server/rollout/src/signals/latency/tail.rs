@@ -21,11 +21,11 @@ pub(super) struct Tails {
     window: VecDeque<(u32, Sides<Load>)>,
 }
 
-/// A latency percentile for both releases. Lowering the canary's rank excludes its slowest
-/// requests.
+/// A latency percentile for both releases. To exclude the canary's slowest requests, give the
+/// canary a lower value in `ranks`, such as 0.93 instead of 0.95.
 struct Percentile<'a> {
     tails: &'a Tails,
-    /// The current interval, counted from the first that this leader observed in the step.
+    /// The current interval's number. Counting starts when this leader begins observing the step.
     now: u32,
     ranks: Sides<f64>,
 }
@@ -48,9 +48,10 @@ impl Tails {
     /// Compares p95 and p99.
     ///
     /// Histograms aren't broken down by method or user, so a different request mix or a single user
-    /// can inflate a percentile. `means` supplies mean latencies corrected for both effects, and
-    /// their difference from the raw means shows how much latency the effects added. The comparison
-    /// excludes as many slow requests as that added latency could account for.
+    /// can inflate a percentile. To correct for this, `means` supplies mean latencies with both
+    /// effects removed. The gap between those means and the raw means is the latency that the
+    /// effects added. That gap is converted to a fraction of slow canary requests, which the
+    /// comparison then excludes.
     pub(super) fn compare(
         &self,
         context: &Context<'_>,
@@ -120,8 +121,8 @@ impl Measurements for Percentile<'_> {
         self.tails.window.len()
     }
 
-    /// Returns the fraction of requests above `threshold` in each observation, since a single
-    /// observation is too small for a percentile.
+    /// Returns the fraction of requests above `threshold` in each observation. One observation has
+    /// too few requests to compute a percentile from.
     fn observations(&self, threshold: f64) -> Vec<Sides<f64>> {
         let threshold = Duration::from_micros((threshold * 1e3) as u64);
         let beyond = |load: &Load| {

@@ -16,8 +16,8 @@ use super::fetch::{Ack, CallerId, Fetch, Scope};
 /// another 35.
 pub(super) const LIST_LIFETIME: Duration = Duration::from_secs(70);
 
-/// Time within which a client fetches the full list after a hash mismatch, provided that it checks
-/// hashes. Cookieless delta requests always get a mismatched hash.
+/// How soon a client is expected to fetch the full list after a hash mismatch, unless the client
+/// ignores hashes. Cookieless delta requests always get a mismatched hash.
 const FULL_FETCH_WINDOW: Duration = Duration::from_secs(5);
 
 /// Number of mismatched deltas without a full fetch before a client is assumed to ignore hashes.
@@ -89,7 +89,8 @@ impl Cookieless {
         }
     }
 
-    /// Removes the request that was issued `id`'s cookie, and returns it with its arrival time.
+    /// Finds the request whose response set the cookie for `id`. Removes that request and returns
+    /// it with its arrival time.
     pub(super) fn take(&mut self, now: Duration, id: &CallerId) -> Option<(Duration, Fetch)> {
         let host = self.hosts.get_mut(&id.name)?;
         let index = host

@@ -17,8 +17,8 @@ pub(crate) struct Fetch {
     pub host: IpAddr,
     pub scope: Scope,
     pub has_cookie: bool,
-    /// Whether the client's load balancer caches the list. Clients declare that it doesn't by using
-    /// the `/eureka/uncached/` path.
+    /// Whether the client's load balancer caches the list. Assumed true unless the client uses the
+    /// `/eureka/uncached/` path.
     pub has_cache: bool,
     /// The sequence number in the request's cookie, if the cookie was issued for this list.
     pub cookie_sequence: Option<u64>,

@@ -26,18 +26,21 @@ const INSTANCE: &str = "%CEL(upstream.locality.sub_zone)%";
 
 /// Format string for the `CODE|FLAGS|GRPC` fields.
 ///
-/// Envoy synthesizes a gRPC status for responses that lack one, so `GRPC` carries two extra hints.
-/// It starts with `=` if the Lua filter saw a gRPC response, and ends with `=` followed by the
-/// first digit of any status that the instance actually sent.
+/// Envoy synthesizes a gRPC status for responses that lack one. To tell real statuses from
+/// synthesized ones, `GRPC` surrounds the status number with two hints:
+///
+/// - Before the number: `=`, if the Lua filter saw a gRPC response.
+/// - After the number: `=`, then the first digit of the status that the instance sent, if any.
 const STATUS: &str = "%RESPONSE_CODE%|%RESPONSE_FLAGS%|%DYNAMIC_METADATA(trimtab:grpc)%\
                       %GRPC_STATUS_NUMBER%=%RESP(grpc-status):1%%TRAILER(grpc-status):1%";
 
 /// Format string for the `GROUP|CLUSTER` fields. Each endpoint's hostname is set to its group name.
 const TARGET: &str = "%UPSTREAM_HOST_NAME%|%UPSTREAM_CLUSTER_RAW%";
 
-/// Expands to `0` once the whole request has been sent upstream, and is empty until then.
+/// Format string that expands to `0` once the whole request has been sent upstream, and is empty
+/// until then.
 ///
-/// Only fully sent requests can count as hanging, since the others may be slow uploads.
+/// A partially sent request never counts as hanging, because it may just be a slow upload.
 const IS_SENT: &str = "%COMMON_DURATION(US_TX_END:US_TX_END:ms)%";
 
 /// Maximum number of series per logger, beyond which new series are dropped.
@@ -50,8 +53,8 @@ const SERIES_MAX: u32 = 50_000;
 /// accept exports of up to 4 MiB.
 const POINTS_PER_EXPORT_MAX: u32 = 2_500;
 
-/// Header that identifies the release that an Envoy belongs to, since exports carry no node
-/// metadata.
+/// Header in which an Envoy names its own release when exporting statistics. It's needed because
+/// exports carry no node metadata.
 pub(in crate::adapters::xds) const PART_OF_HEADER: &str = "trimtab-part-of";
 
 /// The `PART_OF_HEADER` value for a gateway, which proxies traffic from many releases.
@@ -163,8 +166,8 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     };
 
     let latency = latency_format();
-    // Only routes that enable the Lua filter are named, so the name tells the reader whether
-    // per-method series exist.
+    // A route only has a name if it enables the Lua filter. Export the route name so that the
+    // replica knows whether per-method series also cover these requests.
     let by_group = format!("||%ROUTE_NAME%|{STATUS}|{TARGET}");
     let requests = json!({ "histograms": [stat("requests", &by_group, Some(&latency))] });
 
@@ -222,8 +225,9 @@ pub(in crate::adapters::xds) fn loggers(edge: &EdgeConfig) -> Vec<Value> {
     }
 
     for millis in LIMITS_SECONDS.map(|seconds| seconds * 1_000) {
-        // In-flight requests are logged once per second, so a one-second window counts each of them
-        // once. The window opens 100 ms before the threshold because Envoy's timers can fire early.
+        // Envoy logs in-flight requests once per second, so matching a one-second range of
+        // durations counts each request once. The range starts 100 ms before the threshold because
+        // Envoy's timers can fire early.
         let [window_start, window_end] = [("GE", millis - 100), ("LE", millis + 899)]
             .map(|(op, ms)| comparison_filter("duration_filter", op, ms));
         loggers.push(logger(

@@ -104,10 +104,10 @@ pub(in crate::adapters::xds) fn read(
     report
 }
 
-/// Returns the status to record for a series, or `None` to skip it.
+/// Returns the status to record for a series, or `None` to skip the series.
 ///
-/// A hanging request is counted while it's still in flight, so its eventual cancellation is
-/// skipped.
+/// A hanging request is counted while it's still in flight. Its later cancellation is skipped to
+/// avoid counting the request twice.
 fn status_to_record(
     now: Duration,
     hangs: &mut HangLimits,
@@ -145,7 +145,8 @@ fn record_histogram(report: &mut Report, key: &Key<'_>, target: &Target, timed: 
         report.add_to_group(target, if is_success { load.merge(timed) } else { load });
     }
 
-    // `extra` holds the route name. Named routes get their rows from the per-method series instead.
+    // `extra` holds the route name. Skip named routes here, because they run the Lua filter and
+    // their requests are recorded from the per-method series.
     if key.extra.is_empty() {
         let sums = Sums {
             requests,
@@ -198,8 +199,9 @@ fn record_counter(report: &mut Report, metric: &str, key: &Key<'_>, target: &Tar
 
 /// Attributes a gateway's requests to their source host.
 ///
-/// The two origin loggers overlap. To avoid double counting, successes are only taken from the
-/// sampled logger, and all other statuses from the unsampled one.
+/// Two access loggers report source hosts, one sampled and one unsampled, and a request can appear
+/// in both. To avoid double counting, successes are taken only from the sampled logger, and other
+/// statuses only from the unsampled logger.
 fn record_origin(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
     let Ok(host) = key.extra.parse() else {
         return;
@@ -257,8 +259,8 @@ fn parse_latencies(point: &HistogramDataPoint) -> Option<Load> {
 }
 
 impl Key<'_> {
-    /// Parses the first tag in the expected format, skipping any that the user's configuration
-    /// added.
+    /// Finds the first tag that has Trimtab's format and parses it. Ignores tags added by the
+    /// user's own Envoy configuration.
     fn parse(tags: &[KeyValue]) -> Option<Key<'_>> {
         tags.iter().flat_map(|tag| &tag.value).find_map(|tag| {
             let mut fields = tag.string_value.splitn(TAG_FIELDS, '|');

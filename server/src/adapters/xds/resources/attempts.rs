@@ -13,17 +13,17 @@ const KEY_HEADER: &str = "trimtab-key";
 /// gRPC clients ignore these conditions, but retry such requests transparently (gRFC A6).
 const RETRY_ON: &str = "connect-failure,refused-stream,reset-before-request";
 
-/// Number of attempts before Envoy moves on to the next priority.
+/// Number of attempts before Envoy moves on to the next endpoint priority.
 ///
-/// Envoy only ejects some of a group's instances, so failing over from a dead group relies on
-/// retries.
+/// Envoy only ejects some of a group's instances, even if all of them are dead. Requests therefore
+/// depend on retries to reach a fallback group.
 const ATTEMPTS_PER_PRIORITY: i32 = 2;
 
 /// Enough retries to try the client's zone, the other zones and one fallback group.
 const RETRIES: u32 = 5;
 
-/// Maximum number of times that a retry repeats host selection to avoid instances it has already
-/// tried.
+/// Maximum number of times that Envoy picks again when a retry lands on an instance that was
+/// already tried.
 const HOST_SELECTION_ATTEMPTS_MAX: i64 = 5;
 
 const PREVIOUS_HOSTS: &str =

@@ -32,10 +32,11 @@ const EJECTION_MAX: Duration = Duration::from_secs(300);
 const UNREACHABLE_EJECTION: Duration = Duration::from_secs(1);
 const UNREACHABLE_EJECTION_MAX: Duration = Duration::from_secs(10);
 
-/// Error rate above which gRPC clients eject an instance, as a percentage per interval.
+/// gRPC clients eject an instance if its error rate in one detection interval exceeds this
+/// percentage.
 ///
-/// gRPC clients can't track consecutive failures, so they use this instead. The threshold is high
-/// because they also count client errors.
+/// They use an error rate because they can't track consecutive failures. The threshold is high
+/// because the rate includes errors that are the caller's fault.
 const FAILURE_PERCENT_THRESHOLD: u32 = 99;
 
 /// Maximum hash ring size. Envoy's default lets the ring grow to 8 million entries when weights
@@ -114,9 +115,9 @@ impl ClusterPolicy {
     }
 
     fn outlier_detection(self, user_agent: UserAgent) -> OutlierDetection {
-        // The base config only ejects instances after connection failures, a setting that gRPC
-        // clients ignore. Success rate ejection is disabled, because it would eject an instance for
-        // a single error if all the other instances were error-free.
+        // The base config only ejects instances after connection failures. gRPC clients ignore that
+        // setting. Ejection by success rate is disabled, because a single error would eject an
+        // instance if all the others were error-free.
         let unreachable = OutlierDetection {
             interval: DETECTION_INTERVAL.try_into().ok(),
             base_ejection_time: UNREACHABLE_EJECTION.try_into().ok(),

@@ -29,10 +29,11 @@ const CONNECTIONS_MAX: u32 = 4_096;
 /// negative and fails every request.
 const UNLIMITED: u32 = i32::MAX.unsigned_abs();
 
-/// How long Envoy waits for an updated cluster's endpoints before reusing the previous ones.
+/// How long Envoy waits for an updated cluster's endpoints before reusing the previous endpoints.
 ///
-/// This is short because Envoy blocks other cluster updates while it waits, and the endpoints may
-/// never arrive: a replica can't send them if the group was removed before the client connected.
+/// The timeout is short because Envoy blocks other cluster updates while waiting. The endpoints may
+/// also never arrive: if the group was removed before Envoy connected, the replica has none to
+/// send.
 const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Builds the named cluster. `certificates` specifies where the client loads its TLS certificates

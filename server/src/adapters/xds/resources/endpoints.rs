@@ -13,9 +13,10 @@ use crate::adapters::xds::names::{self, Type};
 
 /// Envoy's overprovisioning factor, as a percentage.
 ///
-/// Envoy spills traffic to the next priority when the healthy fraction of endpoints times this
-/// factor drops below 100%. With this value, one healthy instance in 20,000 prevents spillover, so
-/// a release's share doesn't depend on how many of its instances are healthy.
+/// Envoy multiplies the fraction of healthy endpoints by this factor. If the result is below 100%,
+/// traffic spills over to the next priority. With this value, one healthy instance in 20,000
+/// prevents spillover, so a release's share doesn't depend on how many of its instances are
+/// healthy.
 const OVERPROVISIONING_FACTOR: u32 = 100 * 20_000;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -25,8 +26,8 @@ pub struct Member<'a> {
     pub group: &'a str,
     /// The instance ID, if the instance should have its own locality.
     pub id: Option<&'a str>,
-    /// Whether to set the endpoint's hostname to its group name, which is the cheapest way for
-    /// Envoy to report the group.
+    /// Whether to put the group name in the endpoint's hostname field. That field is the cheapest
+    /// way for Envoy to report which group served a request.
     pub has_host_name: bool,
     pub zone: &'a str,
     pub capacity: u32,
@@ -39,17 +40,17 @@ pub struct Member<'a> {
 /// How a client combines endpoint and locality weights.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Weighting {
-    /// The client uses only one of the two weights.
+    /// The client uses either endpoint weights or locality weights, but not both.
     ///
-    /// Envoy uses endpoint weights, while gRPC clients use locality weights and balance evenly
-    /// within each locality. To satisfy both, a locality only contains endpoints of equal weight,
-    /// and endpoints with an ID get their own.
+    /// Envoy uses endpoint weights. gRPC clients use locality weights and balance evenly within
+    /// each locality. To get the same result from both, each locality only contains endpoints of
+    /// equal weight. An endpoint with an instance ID gets a locality to itself.
     Either,
-    /// The client multiplies the two weights, as gRPC's ring hash does.
+    /// The client multiplies the endpoint weight by the locality weight, as gRPC's ring hash does.
     ///
-    /// Newer versions normalize endpoint weights within each locality first. Old and new versions
-    /// agree as long as the whole group is one locality, or each locality has a single endpoint of
-    /// weight 1.
+    /// Newer gRPC versions first normalize the endpoint weights within each locality. Old and new
+    /// versions agree in two layouts: one locality for the whole group, or one locality per
+    /// endpoint with every endpoint weight set to 1.
     Product,
 }
 
@@ -174,8 +175,8 @@ fn locality(
 
     LocalityLbEndpoints {
         locality: Some(Locality {
-            // Load reports echo the locality, so use it to identify the group and instance that
-            // served a request.
+            // Load reports identify traffic by locality. Encode the group and instance in the
+            // locality so that reports show who served each request.
             region: key.group.to_owned(),
             zone: key.zone.to_owned(),
             sub_zone: key.sub_zone(),

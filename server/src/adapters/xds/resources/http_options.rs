@@ -20,8 +20,8 @@ const HEADERS_MAX: u32 = 1_000;
 /// streams and long polls can be idle for long periods.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Together with [`FLUSH_TIMEOUT`], keeps slow callers from holding memory for the full
-/// [`STREAM_IDLE_TIMEOUT`].
+/// How long a caller may take to send request headers. Without this and [`FLUSH_TIMEOUT`], a slow
+/// caller could tie up memory for the full [`STREAM_IDLE_TIMEOUT`].
 const REQUEST_HEADERS_TIMEOUT: Duration = Duration::from_secs(60);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 

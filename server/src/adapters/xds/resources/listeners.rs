@@ -82,8 +82,8 @@ fn socket_listener(name: &str, listen: SocketAddr, manager: &Value) -> Resource 
     )
 }
 
-/// Builds the ingress connection manager, which tags requests before routing so that internal
-/// virtual hosts can reject them.
+/// Builds the connection manager for the ingress port. It adds a marker header to each request
+/// before routing, so that internal virtual hosts can reject ingress traffic.
 fn ingress_manager(edge: &EdgeConfig) -> Value {
     let mut manager = edge_manager(edge);
     let marker = json!({ "append": {
@@ -126,8 +126,8 @@ fn edge_manager(edge: &EdgeConfig) -> Value {
     ));
 
     if edge.namespace.is_some() {
-        // Callers only move off a terminating gateway Pod when they reconnect, so limit connection
-        // age to less than the chart's preStop sleep.
+        // Callers keep using a terminating gateway Pod until they reconnect. Limit connection age
+        // to less than the Helm chart's preStop sleep, so that they reconnect before the Pod exits.
         manager["common_http_protocol_options"]["max_connection_duration"] = json!("20s");
         manager["http1_safe_max_connection_duration"] = json!(true);
     }

@@ -38,8 +38,8 @@ pub struct Host<'a> {
 
 /// Builds the route for a single service.
 ///
-/// `edge` is `None` for gRPC clients. Their routes omit loop detection, since they don't proxy
-/// requests and some of them would reject it.
+/// `edge` is `None` for gRPC clients, whose routes omit loop detection. gRPC clients don't proxy
+/// requests, and some would reject a route that included the loop check.
 pub fn route(host: Host<'_>, edge: Option<&EdgeConfig>) -> Resource {
     let route = match edge {
         Some(edge) => envoy_route_config(host.service, single_service_hosts(host, edge), edge),
@@ -113,14 +113,14 @@ fn service_host(host: Host<'_>) -> VirtualHost {
         routes.push(forwarding_route(matchers::condition(rule), split));
     }
 
-    // grpc-java treats the end of a range as inclusive, so a boundary bucket matches two ranges.
-    // List them in descending order so that the correct, higher range wins.
+    // grpc-java treats the end of a range as inclusive, so a bucket on a boundary matches two
+    // ranges. The bucket belongs to the higher range, so list the ranges in descending order.
     for (range, split) in routing.buckets.iter().rev() {
         routes.push(forwarding_route(matchers::buckets(range), split));
     }
 
-    // The weighted route matches every request, so the announced clusters after it receive no
-    // traffic.
+    // Announced clusters are only listed so that the client subscribes to them. They receive no
+    // traffic, because the weighted route comes first and matches every request.
     for split in [&routing.weights, &routing.announced] {
         if !split.is_empty() {
             routes.push(forwarding_route(matchers::any_request(), split));
@@ -146,8 +146,8 @@ fn with_settings(mut virtual_host: VirtualHost, host: Host<'_>, edge: &EdgeConfi
         .get(host.service)
         .or_else(|| edge.response_timeouts.get("*"));
     for route in &mut virtual_host.routes {
-        // Use a per-try timeout. Unlike the route timeout, it stops when the response headers
-        // arrive, so it doesn't cut off long bodies.
+        // Use a per-try timeout, which stops running when the response headers arrive. A route
+        // timeout would also cut off long response bodies.
         if let Some(action) = &mut route.route
             && let Some(retries) = &mut action.retry_policy
         {
@@ -193,7 +193,8 @@ fn envoy_route_config(
         "routing loop detected: too many proxies\n",
     );
 
-    // Envoy rejects duplicate domains, which can occur if it routes to both `a` and `v2.a`.
+    // Remove duplicate domains, which Envoy would reject. Duplicates can occur when one Envoy
+    // routes to both `a` and `v2.a`.
     let mut seen = BTreeSet::new();
     for host in &mut hosts {
         host.domains.retain(|domain| seen.insert(domain.clone()));

@@ -36,8 +36,8 @@ impl Stream {
                     .snapshot
                     .iter()
                     .flat_map(|snapshot| snapshot.clusters.keys());
-                // Send a by-name cluster only once a route needs it, but keep it afterward, because
-                // Envoy stops reporting in-flight requests for removed clusters.
+                // Don't send a by-name cluster until a route needs it. Once sent, keep the cluster,
+                // because Envoy stops reporting in-flight requests for removed clusters.
                 let is_needed = |name: &&String| {
                     names::routed_by(name) == RoutedBy::Weight
                         || state
@@ -97,12 +97,12 @@ impl Stream {
             // send nothing so that the client keeps its copy.
             (_, Some(Some(retained))) => content_without_revision(Resource::clone(retained)),
             (_, Some(None)) => Content::Unchanged,
-            // The cluster belongs to an older route, and the client will drop it once it accepts
-            // the new one.
+            // Only an older route uses this cluster. The client will drop the cluster after
+            // accepting the new route.
             _ if is_named && !is_routed => Content::Unchanged,
             (Some((sent, resource)), None) => Content::Known(sent, resource.clone()),
-            // Send an empty list for an unknown cluster, because Envoy would otherwise wait for its
-            // endpoints until it times out.
+            // The cluster is unknown. Send an empty endpoint list, or Envoy would keep waiting for
+            // endpoints until its timeout.
             (None, None) => {
                 let empty = resources::no_endpoints(name);
                 let sent = SentVersion {

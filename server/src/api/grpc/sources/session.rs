@@ -173,8 +173,8 @@ impl Session {
     /// Queues a [`KnownService`] for each service that has changed.
     ///
     /// The source caches these messages and sends them back if the registry loses its data.
-    /// Services that belong to other sources are included too. Otherwise, a Pod that had been
-    /// rejected from such a service could claim it in the empty registry.
+    /// Services owned by other sources are included too. Otherwise, such a service would look
+    /// unowned after data loss, and a previously rejected Pod could claim it.
     fn queue_known_services(&mut self, source: &SourceName) {
         let registry = self.components.cluster.raft.registry();
         let revision = registry.applied().revision();

@@ -267,8 +267,8 @@ impl<'a> RequestsByGroup<'a> {
         RequestsByGroup(by_group)
     }
 
-    /// Returns a group's totals, defaulting to zero because Prometheus misses a counter's first
-    /// increase unless it has already seen the series at 0.
+    /// Returns a group's totals, or zeros if it has none. Exporting zeros matters because
+    /// Prometheus misses a counter's first increase unless it has already scraped the series at 0.
     fn get(&self, service: &str, group: &str) -> RequestTotals {
         match self.0.get(&(service, group)) {
             Some(&totals) => totals.clone(),

@@ -56,7 +56,7 @@ impl DrainingGroups {
         drain.map(|drain| drain.leases).unwrap_or_default()
     }
 
-    /// Forgets a lease, along with its group if it was the last one.
+    /// Forgets a lease. Also forgets the lease's group if it has no leases left.
     pub(super) fn remove_lease(&mut self, key: &LeaseKey) {
         self.0
             .retain(|_, drain| !drain.leases.remove(key) || !drain.leases.is_empty());

@@ -12,8 +12,8 @@ use trimtab_registry::event::{Event, InstanceChangeKind};
 use trimtab_registry::instance::{Capacity, Instance, Metadata, Ttl};
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 
-/// Number of entries at which the generations rotate. Between one and roughly two generations are
-/// remembered at any time.
+/// When the `newer` set reaches this size, it replaces the `older` set. Together, they remember
+/// between one and roughly two times this many instances.
 const GENERATION_SIZE: usize = 20_000;
 
 /// The attributes that stay the same when an instance re-registers.

@@ -12,7 +12,8 @@ use trimtab_registry::timestamp::Timestamp;
 /// How long a takeover is remembered.
 const RETENTION: Duration = Duration::from_secs(60);
 
-/// Number of takeovers within [`RETENTION`] that indicates a shared ID or a crash loop.
+/// An instance ID that's re-registered this many times within [`RETENTION`] indicates a shared ID
+/// or a crash loop.
 const CONFLICT_THRESHOLD: usize = 3;
 
 /// Maximum number of takeovers to remember.

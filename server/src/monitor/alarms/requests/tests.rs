@@ -111,7 +111,7 @@ fn false_successes_neither_hide_failures_nor_blame_another_identity() {
 fn service_wide_errors_raise_an_alarm() {
     let both = [("v41", load(600, 600)), ("v44", load(600, 600))];
     assert_failures(both, &["all 1200 requests to catalog failed"]);
-    let alarm = "all 600 requests to catalog failed; 600 found no reachable instance";
+    let alarm = "all 600 requests to catalog failed; 600 couldn't reach any instance";
     assert_failures([("v41", load(0, 0)), ("", load(600, 600))], &[alarm]);
     let alarm = "30.0% of 1200 requests to catalog failed";
     assert_failures([("v41", load(600, 180)), ("v44", load(600, 180))], &[alarm]);

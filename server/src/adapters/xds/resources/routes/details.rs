@@ -16,8 +16,8 @@ use crate::adapters::xds::resources::listeners::to_struct;
 use crate::adapters::xds::resources::{LUA_PER_ROUTE, matchers};
 use crate::adapters::xds::routing::Details;
 
-/// Enables the filter on all of a virtual host's routes if the service needs detailed statistics,
-/// or else only for gRPC-Web requests.
+/// Enables the Lua filter on a virtual host's routes. If the service needs detailed statistics, the
+/// filter runs for every request. Otherwise, it only runs for gRPC-Web requests.
 pub(super) fn enable_where_needed(routes: &mut Vec<Route>, host: Host<'_>) {
     if host.routing.details != Details::None {
         for route in routes {

@@ -10,8 +10,8 @@ use super::{Host, direct_response, service_host, with_settings};
 use crate::adapters::xds::edge_config::EdgeConfig;
 use crate::adapters::xds::resources::matchers;
 
-/// The readiness probe path. A route serves it, so the gateway isn't ready until it has received
-/// its routes.
+/// The gateway's readiness probe path. The response comes from an xDS route, so the probe fails
+/// until the gateway has received its routes.
 const READY_PATH: &str = "/trimtab/ready";
 
 pub(super) fn virtual_hosts(
@@ -41,8 +41,8 @@ fn internal_host(host: Host<'_>, namespace: &Namespace, edge: &EdgeConfig) -> Vi
 
 /// Builds a route that rejects requests from the ingress port.
 ///
-/// External clients control the `Host` header, so internal and unknown hosts return the same
-/// response to avoid revealing which services exist.
+/// An external client could vary the `Host` header to discover which services exist. To prevent
+/// that, internal and unknown hosts return the same response.
 fn reject_ingress() -> Route {
     let is_present = HeaderMatchSpecifier::PresentMatch(true);
     direct_response(
