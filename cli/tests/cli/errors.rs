@@ -131,10 +131,7 @@ fn every_command_gives_up_after_its_timeout() {
     });
     for (command, mut process, log) in held {
         // These commands send the change as their first request, so it may have been applied.
-        let may_be_applied = match command {
-            ["cluster", what, ..] => matches!(*what, "add" | "transfer"),
-            _ => command[0] == "register",
-        };
+        let may_be_applied = matches!(command, ["cluster", "transfer"] | ["register", ..]);
         let reason = if may_be_applied {
             "outcome_unknown"
         } else {

@@ -15,7 +15,7 @@ use crate::statistics::tally::SEGMENTS_MAX;
 const FAILURES_PER_INSTANCE: u64 = 3;
 
 /// Maximum number of errors excluded per release over the whole rollout.
-const FAILURES_MAX: u64 = 30;
+const EXCLUDED_ERRORS_MAX: u64 = 30;
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ColdStarts {
@@ -48,7 +48,7 @@ impl ColdStarts {
             let failures = load
                 .errors
                 .min(*allowance)
-                .min(FAILURES_MAX.saturating_sub(self.failures));
+                .min(EXCLUDED_ERRORS_MAX.saturating_sub(self.failures));
             // The first success ends the cold start, and all later errors count.
             *allowance = if load.successes() > 0 {
                 0

@@ -396,7 +396,7 @@ mod tests {
     use super::*;
     use crate::callers::views::fallback::testing::Catalog;
 
-    fn socket_addr(view: &ServiceView) -> ServiceSnapshot {
+    fn numeric(view: &ServiceView) -> ServiceSnapshot {
         ServiceSnapshot::new(
             view,
             Audience::default(),

@@ -220,7 +220,7 @@ impl Views {
         // computes the group's view.
         let unknown = || WatchedService::new(1);
 
-        // Add the listener while holding the entry lock, so that `remove_if_unused` can't remove the
+        // Add the listener under the entry lock, so that `remove_if_unused` can't remove the
         // entry first.
         let entry = self.services.entry(service.clone()).or_insert_with(unknown);
         let watched = Arc::clone(&entry);

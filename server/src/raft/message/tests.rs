@@ -79,7 +79,9 @@ fn rule(message: Message) -> String {
 
 #[test]
 fn only_message_types_sent_between_replicas_are_accepted() {
-    let accepted: Vec<i32> = (0..30).filter(|kind| peer_kind(*kind).is_ok()).collect();
+    let accepted: Vec<i32> = (0..30)
+        .filter(|kind| parse_peer_message_type(*kind).is_ok())
+        .collect();
     assert_eq!(accepted, [2, 3, 4, 5, 6, 7, 8, 9, 14, 15, 16, 17, 18]);
     for found in [0, 1, 13, 19, i32::MAX] {
         let message = Message {

@@ -94,6 +94,7 @@ async fn reconnects_back_off_when_goaway_refuses_every_stream() {
     // While the clock stands still, no connection becomes stable and no backoff expires.
     tokio::time::pause();
     let mut refused = 0;
+    let mut needs_tick = false;
     without_auto_advance("a backoff", async {
         while subchannel.state() != ConnectionState::Reconnecting {
             if let Some(mut stream) = subchannel.acquire_stream() {
@@ -101,6 +102,13 @@ async fn reconnects_back_off_when_goaway_refuses_every_stream() {
                 assert!(stream.send(request.unwrap()).await.is_err());
                 refused += 1;
                 assert!(refused < 100, "the client reconnects in a busy loop");
+                needs_tick = true;
+            }
+
+            // hyper-util starts connecting on the next timer tick.
+            if needs_tick && subchannel.state() == ConnectionState::Connecting {
+                tokio::time::advance(Duration::from_millis(1)).await;
+                needs_tick = false;
             }
             yield_now().await;
         }

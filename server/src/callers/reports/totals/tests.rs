@@ -77,9 +77,9 @@ fn identities_that_report_most_errors_are_remembered() {
         let identity = caller.to_string();
         reports.record_report(at(100), Some(&identity), [(subject(v1()), load)]);
     };
-    record_report(0, 1_000);
-    (1..=TRACKED_ENTRIES_MAX).for_each(|caller| record_report(caller, 1));
-    record_report(0, 1_000);
+    report(0, 1_000);
+    (1..=TRACKED_ENTRIES_MAX).for_each(|caller| report(caller, 1));
+    report(0, 1_000);
     let identities = recent(&reports, 101).identities;
     assert_eq!(identities.len(), TRACKED_ENTRIES_MAX);
     assert_eq!(identities["0"][&v1()].errors, 2_000);
@@ -148,7 +148,7 @@ fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method
     };
     for number in 0..100_000 {
         let second = number / 50;
-        record_report(
+        report(
             second,
             format!("GET /a{number}"),
             random.random_range(0..700),
@@ -156,7 +156,7 @@ fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method
         );
         // The real methods first appear mid-scan, then each gets one request every 20 seconds.
         if (1_000..1_100).contains(&number) || (number > 1_000 && number % 101 == 0) {
-            record_report(second, format!("GET /real{}", number % 10), 0, None);
+            report(second, format!("GET /real{}", number % 10), 0, None);
         }
     }
     for period in [TablePeriod::Recent, TablePeriod::Total] {
