@@ -121,7 +121,7 @@ test('a rejected change offers a button for each suggested action', async (t) =>
   const dialog = page.getByRole('dialog');
   await dialog.getByRole('button', { name: 'Promote rollout of mail v2' }).waitFor();
   await dialog.getByRole('button', { name: 'Roll back mail v2' }).click();
-  await dialog.getByRole('button', { name: 'Roll back v2', disabled: false }).click();
+  await dialog.getByRole('button', { name: 'Roll back mail v2', disabled: false }).click();
   await page.getByText('Change applied.').waitFor();
   assert.equal((await registry.cli('rollout', 'status', 'mail')).rollout.state, 'rolled_back');
 });
